@@ -232,12 +232,12 @@ pub fn run(layout: &Layout, args: &ConformanceArgs) -> Result<ExitCode> {
     conclude(&suite.version()?, commit, &known, &report)
 }
 
-/// Builds the programs, unless `--no-build` is given. Returns the commit of the product that they were built from, if that is certain.
+/// Builds the programs, unless `--no-build` is given. Returns the commit that they were built from, if that is certain.
 fn build(layout: &Layout, args: &ConformanceArgs) -> Result<Option<String>> {
     if args.no_build {
         return Ok(None);
     }
-    let commit = || crate::commit::PRODUCT.clean(&layout.root).ok();
+    let commit = || crate::commit::clean(&layout.root).ok();
     let before = commit();
     builder::build(layout, if args.emulate { builder::Profile::Tests } else { builder::Profile::Release })?;
     // The checkout may have changed during the build.

@@ -1,8 +1,7 @@
 //! `cargo xtask release`: builds the files of a release from a clean commit, and runs the checks that no stage of the gate runs. The result
-//! of each step is recorded with a digest of its inputs, and counts until these change, also on another machine.
+//! of each step is recorded with its commit. After a fix, the author names the checks to repeat, and the record keeps the other passes.
 
 mod artifacts;
-mod inputs;
 mod installer;
 mod results;
 mod schedule;
@@ -27,7 +26,7 @@ use crate::layout::Layout;
 use crate::package::{self, SigningKey};
 use crate::publish::{self, Addresses, VERSION};
 use crate::run::{captured, command};
-use crate::{conformance, file, machines, prereq, proc, ui};
+use crate::{commit, conformance, file, machines, prereq, proc, ui};
 use results::{Outcome, Results};
 use schedule::{Choice, Interrupted};
 use steps::{Action, Kind, Step};
@@ -37,6 +36,8 @@ use table::{PACKAGES, STEPS};
 pub(crate) const CANNOT_RUN: &str = "cannot run here";
 /// How the gate's summary ends if it has skipped something.
 const SKIPPED: &str = "no group failed; tests and groups that did not run";
+/// The variable that turns the build cache and incremental compilation off. All programs that a release starts inherit it.
+const NO_CACHE: (&str, &str) = ("SKEP_CACHE", "off");
 
 /// Arguments of `cargo xtask release`.
 #[derive(Args)]
@@ -47,6 +48,10 @@ pub struct ReleaseArgs {
     /// List the steps with their results, and run none.
     #[arg(long, group = "choice")]
     list: bool,
+    /// After a fix, record which blocking checks the next run repeats, or `none`, and run nothing. The others keep their passes from
+    /// earlier commits of this branch and version.
+    #[arg(long, group = "choice", value_name = "STEP", num_args = 1..)]
+    repeat: Option<Vec<String>>,
     /// Run the checks that a release does not wait for, the stalest first, for about this time. A check begins only if its last
     /// duration fits into the remaining time.
     #[arg(long, group = "choice", value_name = "MINUTES", value_parser = clap::value_parser!(u32).range(1..))]
@@ -152,7 +157,7 @@ impl Release<'_> {
         shell
             .env("PATH", env::join_paths([self.dir.join("bin")].into_iter().chain(env::split_paths(&path)))?);
         // With CI=true, a test that cannot run does not pass.
-        shell.env("CI", "true").env("target", &self.layout.target);
+        shell.env("CI", "true").env("target", &self.layout.target).envs([NO_CACHE]);
         shell.envs(self.paths.iter().map(|(flag, path)| (flag.replace('-', "_"), path)));
         shell.envs(step.lane.map(|_| (machines::sharing::RUN, step.name)));
         shell.envs(step.after.contains(&PACKAGES).then(|| (package::FINISHED, self.files())));
@@ -193,7 +198,7 @@ fn title(results: &Results<'_>) -> String {
     format!("Skep {VERSION}, commit {}", results.commit)
 }
 
-/// Runs the command. Without a choice of steps, the exit code is 0 only if the release is complete.
+/// Runs the command. Without a choice of steps, the exit code is 0 only if no step blocks the release.
 ///
 /// # Errors
 /// When the checkout has changes, an argument is wrong, or the results cannot be recorded.
@@ -210,28 +215,39 @@ pub fn run(layout: &Layout, args: &ReleaseArgs) -> Result<ExitCode> {
     ["bin", "files", "logs"].iter().try_for_each(|name| fs::create_dir_all(dir.join(name)))?;
     let lock = File::create(dir.join("lock"))?;
     lock.try_lock().ok().context("another release runs, or one of its steps: wait for its end")?;
+    let mut results = Results::read(STEPS, &layout.root, &dir)?;
+    if let Some(names) = &args.repeat {
+        results.repeat_only(if names == &["none"] { &[] } else { names })?;
+        println!("{}\n\n{}", title(&results), results.render());
+        println!("The decision is recorded. `cargo xtask release` runs the missing steps.");
+        return Ok(ExitCode::SUCCESS);
+    }
+    ensure!(
+        env::var(NO_CACHE.0).is_ok_and(|value| value == NO_CACHE.1),
+        "a release must not use the build cache: start it with `cargo xtask release`"
+    );
     // Builds replace the file of this program.
     file::copy(Path::new("/proc/self/exe"), &dir.join("bin/xtask"))?;
-    let results = Results::read(STEPS, &layout.root, &dir)?;
     let release = Release { layout, dir, addresses, key, paths };
     eprintln!("{}\nThe logs are in {}.", title(&results), release.dir.join("logs").display());
     let choice = args.choice();
+    if matches!(choice, Choice::Missing) && results.keepable().iter().any(|name| !results.has_passed(name)) {
+        eprintln!("All checks of earlier commits run again. To choose among them, use --repeat.");
+    }
     let outcomes = schedule::run(results, choice, &flags, |step, progress| {
         release.prepare(step).map_err(CannotRun::because)?;
         release.execute(step, progress, &lock)
     })?;
-    // A commit during the run may have outdated earlier steps.
+    // There may have been a commit during the run.
     let results = Results::read(STEPS, &layout.root, &release.dir)?;
     if args.files_only {
         return finish_files(&release, &results).map(|()| ExitCode::SUCCESS);
     }
     println!("\n{}", results.render());
     match results.missing().len() {
-        0 => announce(&release, &results)?,
+        0 if commit::has_everything(&layout.root)? => announce(&release, &results)?,
+        0 => println!("Commit the records in tests/, and run the release again for the final files."),
         count => println!("The release is incomplete. Steps that block it: {count}."),
-    }
-    if !outcomes.is_empty() {
-        println!("Commit the records in tests/ once, after the last run.");
     }
     Ok(if is_success(choice, &outcomes, &results) { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
@@ -269,7 +285,7 @@ fn ensure_as_signed(release: &Release<'_>) -> Result<()> {
 
 fn announce(release: &Release<'_>, results: &Results<'_>) -> Result<()> {
     ensure_as_signed(release)?;
-    println!("The release of commit {} is complete, in {}.", results.commit, release.files().display());
+    println!("The release of commit {} is complete, in {}.", results.head, release.files().display());
     match release.addresses.has_example() {
         true => println!(
             "Before you publish it, replace the examples in {}, and release that commit.",

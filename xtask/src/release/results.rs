@@ -1,4 +1,4 @@
-//! The results of the steps, each with the digest of its inputs, and what they mean for a release.
+//! The results of the steps, each with the commit on which it ran, and what they mean for a release.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -8,7 +8,6 @@ use anyhow::{Context as _, Result, ensure};
 use serde::{Deserialize, Serialize};
 use skep_base::file::{Durability, replace};
 
-use super::inputs::Tree;
 use super::steps::{Kind, Step};
 use crate::publish::VERSION;
 use crate::{commit, json, ui};
@@ -21,24 +20,26 @@ const UNKNOWN_DURATION: Duration = Duration::from_secs(30 * 60);
 struct Record {
     commit: String,
     version: String,
-    /// See [`Step::digest`]. Results without a digest are outdated.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    inputs: String,
     outcome: Outcome,
     seconds: u64,
     /// The time of the last attempt, also of one without a result, in seconds since 1970.
     tried: u64,
+    /// The later commit for which the author has decided not to repeat the step.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    kept_for: Option<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum Outcome {
+    /// The check has passed, and the author has decided to repeat it on a later commit.
+    ToRepeat,
     /// The step runs, or was interrupted.
     Unfinished,
     /// The machine lacks something that the step or one of its tests needs.
     CannotRun,
     Failed,
-    /// The check has passed after a failure on the same inputs, which counts as a failure.
+    /// The check has passed after a failure on the same commit, which counts as a failure.
     Flaky,
     Passed,
 }
@@ -50,7 +51,7 @@ impl Outcome {
 
     /// Whether it says something about the product.
     fn is_verdict(self) -> bool {
-        !matches!(self, Outcome::Unfinished | Outcome::CannotRun)
+        !matches!(self, Outcome::ToRepeat | Outcome::Unfinished | Outcome::CannotRun)
     }
 }
 
@@ -58,9 +59,11 @@ impl Outcome {
 pub(super) struct Results<'a> {
     pub(super) steps: &'a [Step],
     pub(super) root: &'a Path,
+    /// The commit that is checked. A commit of nothing but records does not change it.
     pub(super) commit: String,
-    /// The present digest of each step.
-    digests: BTreeMap<&'static str, String>,
+    /// The commit from which the files are built.
+    pub(super) head: String,
+    history: Vec<String>,
     in_repository: PathBuf,
     beside_files: PathBuf,
     records: BTreeMap<&'static str, Record>,
@@ -68,12 +71,12 @@ pub(super) struct Results<'a> {
 
 impl<'a> Results<'a> {
     pub(super) fn read(steps: &'a [Step], root: &'a Path, dir: &Path) -> Result<Self> {
-        let tree = Tree::read(root)?;
         let mut results = Self {
             steps,
             root,
-            commit: commit::ALL.last(root)?,
-            digests: steps.iter().map(|step| (step.name, step.digest(&tree))).collect(),
+            commit: commit::last(root)?,
+            head: commit::head(root)?,
+            history: commit::history(root)?,
             in_repository: root.join(commit::RELEASE_RECORD),
             beside_files: dir.join("results.json"),
             records: BTreeMap::new(),
@@ -96,23 +99,65 @@ impl<'a> Results<'a> {
         self.steps.iter().filter(move |step| self.file_of(step) == file).map(|step| step.name)
     }
 
-    /// The outcome of a step on its present inputs.
+    /// The commit on which a step runs now.
+    fn commit_of(&self, name: &str) -> &String {
+        let is_local = self.steps.iter().any(|step| step.name == name && step.kind.is_local());
+        if is_local { &self.head } else { &self.commit }
+    }
+
+    /// The outcome of a step on the present commit.
     fn present(&self, name: &str) -> Option<Outcome> {
         let last = self.records.get(name)?;
-        (Some(&last.inputs) == self.digests.get(name)).then_some(last.outcome)
+        (last.commit == *self.commit_of(name) && last.version == VERSION).then_some(last.outcome)
     }
 
-    /// Whether a step has passed on its present inputs.
+    /// The pass of a step on an earlier commit of this branch and this version.
+    fn earlier_pass(&self, name: &str) -> Option<&Record> {
+        let last = self.records.get(name).filter(|_| self.present(name).is_none())?;
+        (last.outcome == Outcome::Passed && last.version == VERSION && self.history.contains(&last.commit))
+            .then_some(last)
+    }
+
+    fn is_kept(&self, name: &str) -> bool {
+        self.earlier_pass(name).is_some_and(|last| last.kept_for.as_ref() == Some(&self.commit))
+    }
+
+    /// Whether a step has passed on the present commit, or its pass is kept for that commit.
     pub(super) fn has_passed(&self, name: &str) -> bool {
-        self.present(name) == Some(Outcome::Passed)
+        self.present(name) == Some(Outcome::Passed) || self.is_kept(name)
     }
 
-    /// Whether the last result of a step is a failure, on whichever inputs.
+    /// The blocking checks whose passes the author may keep.
+    pub(super) fn keepable(&self) -> Vec<&'static str> {
+        let checks = self.steps.iter().filter(|step| step.kind == Kind::Blocking).map(|step| step.name);
+        checks.filter(|name| self.earlier_pass(name).is_some()).collect()
+    }
+
+    /// Records that these blocking checks have to run again, and that the earlier passes of the others count for the present commit.
+    pub(super) fn repeat_only(&mut self, names: &[String]) -> Result<()> {
+        commit::clean(self.root)?;
+        for name in names {
+            ensure!(
+                self.steps.iter().any(|step| step.name == name && step.kind == Kind::Blocking),
+                "{name} is no check whose result can be kept: see `cargo xtask release --list`"
+            );
+        }
+        let keepable = self.keepable();
+        for (name, last) in self.records.iter_mut().filter(|(name, _)| keepable.contains(name)) {
+            (last.outcome, last.kept_for) = match names.iter().any(|named| named == name) {
+                true => (Outcome::ToRepeat, None),
+                false => (Outcome::Passed, Some(self.commit.clone())),
+            };
+        }
+        self.write(&self.in_repository)
+    }
+
+    /// Whether the last result of a step is a failure, on whichever commit.
     fn has_failed(&self, step: &Step) -> bool {
         self.records.get(step.name).is_some_and(|last| last.outcome.is_failure())
     }
 
-    /// Whether a check has failed on its present inputs, so that a pass would not count.
+    /// Whether a check has failed on the present commit, so that a pass would not count.
     pub(super) fn needs_fix(&self, step: &Step) -> bool {
         step.kind != Kind::Build && self.present(step.name).is_some_and(Outcome::is_failure)
     }
@@ -152,9 +197,9 @@ impl<'a> Results<'a> {
                 last.tried = tried;
             }
             _ => {
-                let (commit, version) = (self.commit.clone(), VERSION.to_owned());
-                let inputs = self.digests[step.name].clone();
-                self.records.insert(step.name, Record { commit, version, inputs, outcome, seconds, tried });
+                let (commit, version) = (self.commit_of(step.name).clone(), VERSION.to_owned());
+                let record = Record { commit, version, outcome, seconds, tried, kept_for: None };
+                self.records.insert(step.name, record);
             }
         }
         // The local steps that have used the former output of this one have to run again.
@@ -165,23 +210,27 @@ impl<'a> Results<'a> {
                 outdated.push(later.name);
             }
         }
-        let file = self.file_of(step);
-        let own =
-            BTreeMap::from_iter(self.steps_in(file).filter_map(|name| self.records.get_key_value(name)));
-        let text = serde_json::to_string_pretty(&own)? + "\n";
-        replace(file, text.as_bytes(), 0o644, Durability::New)
-            .with_context(|| format!("{}", file.display()))?;
+        self.write(self.file_of(step))?;
         Ok(outcome)
     }
 
-    /// Fails if the checkout has changes, or if a commit has changed the inputs of a step since the results were read.
+    /// Writes one line for each result.
+    fn write(&self, file: &Path) -> Result<()> {
+        let mut lines = Vec::new();
+        for (name, last) in &self.records {
+            if self.steps_in(file).any(|own| own == *name) {
+                lines.push(format!("  {name:?}: {}", serde_json::to_string(last)?));
+            }
+        }
+        let text = format!("{{\n{}\n}}\n", lines.join(",\n"));
+        replace(file, text.as_bytes(), 0o644, Durability::New).with_context(|| format!("{}", file.display()))
+    }
+
+    /// Fails if the checkout has changes, or is on another commit than when the results were read.
     pub(super) fn ensure_unchanged(&self, step: &Step) -> Result<()> {
-        let now = commit::ALL.clean(self.root)?;
-        ensure!(
-            now == self.commit || step.digest(&Tree::read(self.root)?) == self.digests[step.name],
-            "the checkout has moved from {} to {now}: run the command again",
-            self.commit
-        );
+        let (before, last) = (self.commit_of(step.name), commit::clean(self.root)?);
+        let now = if step.kind.is_local() { commit::head(self.root)? } else { last };
+        ensure!(now == *before, "the checkout has moved from {before} to {now}: run the command again");
         Ok(())
     }
 
@@ -189,10 +238,13 @@ impl<'a> Results<'a> {
     pub(super) fn state(&self, name: &str) -> &'static str {
         match self.records.get(name).map(|last| last.outcome) {
             None => "not run",
+            Some(Outcome::ToRepeat) => "to repeat",
             Some(Outcome::Unfinished) => "unfinished",
             Some(Outcome::CannotRun) => "cannot run",
             Some(Outcome::Failed | Outcome::Flaky) => "FAILED",
+            Some(Outcome::Passed) if self.is_kept(name) => "kept",
             Some(Outcome::Passed) if self.has_passed(name) => "passed",
+            Some(Outcome::Passed) if self.earlier_pass(name).is_some() => "earlier",
             Some(Outcome::Passed) => "outdated",
         }
     }

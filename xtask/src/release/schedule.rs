@@ -42,7 +42,7 @@ impl Choice<'_> {
         Ok(match self {
             Choice::Missing | Choice::Files => {
                 let missing = results.missing();
-                // A local step that has passed is outdated when a step before it runs.
+                // A local step that has passed has to run again after a step before it.
                 let is_chosen = |step: &&Step| match self {
                     Choice::Files => step.kind == Kind::Build,
                     _ => step.kind.is_local() || missing.iter().any(|other| other.name == step.name),
@@ -93,7 +93,7 @@ pub(super) fn run(
     execute: impl Fn(&Step, &ui::Step) -> Result<()> + Sync,
 ) -> Result<Vec<Outcome>> {
     let steps = Vec::from_iter((1_usize..).zip(choice.steps(&results)?));
-    commit::ALL.clean(results.root)?;
+    commit::clean(results.root)?;
     let (results, begun, is_named) =
         (Mutex::new(results), Instant::now(), matches!(choice, Choice::Named(_)));
     let run_lane = |batch: &[(usize, &Step)], lane: Option<Lane>| -> Result<Vec<Outcome>> {
@@ -160,7 +160,7 @@ fn attempt(
     }
     drop(progress);
     match result {
-        Ok(()) => eprintln!("The check has passed, but it failed on the same inputs before: commit a fix."),
+        Ok(()) => eprintln!("The check has passed, but it failed on the same commit before: commit a fix."),
         Err(why) if outcome == Outcome::CannotRun => {
             eprintln!("The step cannot run here, so no failure is recorded:\n{why:#}");
         }

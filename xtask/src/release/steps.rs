@@ -3,7 +3,6 @@
 use anyhow::Result;
 
 use super::Release;
-use super::inputs::{Input, Tree};
 
 /// A step.
 #[derive(Clone, Copy)]
@@ -11,8 +10,6 @@ pub(super) struct Step {
     pub(super) name: &'static str,
     pub(super) about: &'static str,
     pub(super) kind: Kind,
-    /// The files whose change outdates its result, including its own tests.
-    pub(super) inputs: &'static [Input],
     /// The flags of `cargo xtask release` that it needs.
     pub(super) flags: &'static [&'static str],
     /// The earlier steps whose output it uses.
@@ -29,9 +26,9 @@ pub(super) enum Kind {
     Build,
     /// A blocking check that each machine repeats, because it reads that machine's files.
     Local,
-    /// A release needs a pass on the present inputs.
+    /// A release needs a pass on its commit, or one that the author has kept.
     Blocking,
-    /// `--stalest` runs it after its inputs have changed.
+    /// `--stalest` runs it unless it has passed on the present commit.
     Periodic,
     /// `--stalest` runs it once for a version.
     Figures,
@@ -65,14 +62,8 @@ pub(super) enum Action {
     Shell(&'static str),
 }
 
-pub(super) const fn step(
-    kind: Kind,
-    name: &'static str,
-    about: &'static str,
-    inputs: &'static [Input],
-    action: Action,
-) -> Step {
-    Step { name, about, kind, inputs, flags: &[], after: &[], lane: None, action }
+pub(super) const fn step(kind: Kind, name: &'static str, about: &'static str, action: Action) -> Step {
+    Step { name, about, kind, flags: &[], after: &[], lane: None, action }
 }
 
 impl Step {
@@ -86,10 +77,5 @@ impl Step {
 
     pub(super) const fn in_lane(self, lane: Lane) -> Self {
         Step { lane: Some(lane), ..self }
-    }
-
-    /// A digest of its script and its inputs.
-    pub(super) fn digest(&self, tree: &Tree) -> String {
-        tree.digest(if let Action::Shell(script) = self.action { script } else { "" }, self.inputs)
     }
 }

@@ -1,25 +1,25 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use super::inputs::Input::{self, Everything, Paths, Product};
 use super::steps::{Lane, step};
 use super::*;
 use crate::commit::RELEASE_RECORD;
 
-const fn empty(kind: Kind, name: &'static str, inputs: &'static [Input]) -> Step {
-    step(kind, name, "", inputs, Action::Shell(""))
+const fn empty(kind: Kind, name: &'static str) -> Step {
+    step(kind, name, "", Action::Shell(""))
 }
 
 const TABLE: &[Step] = &[
-    empty(Kind::Build, "build", &[Product]),
-    empty(Kind::Build, "sign", &[Everything]).with(&["sign"]).after(&["build"]),
-    empty(Kind::Local, "install", &[Everything]).after(&["sign"]),
-    empty(Kind::Blocking, "test", &[Product]),
-    empty(Kind::Periodic, "soak", &[Paths(&["soak"])]),
-    empty(Kind::Periodic, "fuzz", &[Paths(&["fuzz"])]),
-    empty(Kind::Figures, "bench", &[Paths(&["soak"])]),
+    empty(Kind::Build, "build"),
+    empty(Kind::Build, "sign").with(&["sign"]).after(&["build"]),
+    empty(Kind::Local, "install").after(&["sign"]),
+    empty(Kind::Blocking, "test"),
+    empty(Kind::Periodic, "soak"),
+    empty(Kind::Periodic, "fuzz"),
+    empty(Kind::Figures, "bench"),
 ];
 const AN_HOUR: Choice<'_> = Choice::Stalest(Duration::from_secs(3600));
 const ALL: [&str; 4] = ["build", "sign", "install", "test"];
+const FILES: [&str; 3] = ["build", "sign", "install"];
 const NONE: [&str; 0] = [];
 
 /// A repository with one commit, and a directory for results.
@@ -31,7 +31,7 @@ struct Checkout {
 impl Checkout {
     fn new() -> Self {
         let checkout = Checkout { root: tempfile::tempdir().unwrap(), dir: tempfile::tempdir().unwrap() };
-        checkout.git(&["init"]);
+        checkout.git(&["init", "--initial-branch=main"]);
         checkout.write("tests/source");
         checkout.write("node-agent/source");
         checkout.commit();
@@ -66,6 +66,14 @@ impl Checkout {
     fn edit(&self, file: &str) {
         self.write(file);
         self.commit();
+    }
+
+    fn repeat_only(&self, names: &[&str]) -> Result<()> {
+        self.results().repeat_only(&Vec::from_iter(names.iter().map(|name| (*name).to_owned())))
+    }
+
+    fn state(&self, name: &str) -> &'static str {
+        self.results().state(name)
     }
 
     /// Changes a field of a check's record.
@@ -151,29 +159,119 @@ fn a_named_step_runs_again_and_outdates_the_steps_that_use_its_output() {
 }
 
 #[test]
-fn results_count_only_for_their_inputs() {
+fn results_count_only_for_their_commit() {
     let checkout = Checkout::new();
     assert_eq!(checkout.run(&[]).unwrap(), ALL);
-    checkout.write("tests/conformance/record.json");
-    assert_eq!(checkout.run(&[]).unwrap(), NONE);
+    checkout.write("README.md");
+    for error in [checkout.run(&[]).unwrap_err(), checkout.repeat_only(&[]).unwrap_err()] {
+        assert!(error.to_string().ends_with("commit or remove them\n?? README.md"), "{error}");
+    }
     checkout.commit();
-    assert_eq!(checkout.run(&[]).unwrap(), NONE);
-    checkout.write("node-agent/new");
-    assert!(checkout.run(&[]).unwrap_err().to_string().ends_with("commit or remove them\n?? node-agent/new"));
-    checkout.commit();
-    assert_eq!(checkout.missing(), ALL);
+    assert_eq!((checkout.state("test"), checkout.missing()), ("earlier", ALL.to_vec()));
     assert_eq!(checkout.run(&[]).unwrap(), ALL);
 }
 
 #[test]
-fn changes_outside_the_product_outdate_only_the_short_steps() {
+fn a_commit_of_the_records_repeats_no_check_and_the_files_are_built_from_it() {
     let checkout = Checkout::new();
     assert_eq!(checkout.run(&[]).unwrap(), ALL);
-    for file in ["README.md", "tests/new.rs", "node-agent/tests/new.rs", "xtask/src/bench/new.rs"] {
-        checkout.write(file);
-        assert!(checkout.run(&[]).unwrap_err().to_string().contains("commit or remove them"), "{file}");
-        checkout.commit();
-        assert_eq!(checkout.run(&[]).unwrap(), ["sign", "install"], "{file}");
+    checkout.write("tests/conformance/record.json");
+    assert_eq!(checkout.run(&[]).unwrap(), NONE);
+    assert!(!commit::has_everything(checkout.root.path()).unwrap());
+    checkout.commit();
+    assert_eq!(checkout.run(&[]).unwrap(), FILES);
+    assert!(commit::has_everything(checkout.root.path()).unwrap());
+    assert_eq!((checkout.state("test"), checkout.missing()), ("passed", vec![]));
+}
+
+#[test]
+fn a_release_on_a_branch_is_complete_while_main_moves_on() {
+    let checkout = Checkout::new();
+    checkout.git(&["switch", "--create", "release"]);
+    assert_eq!(checkout.run(&[]).unwrap(), ALL);
+    checkout.commit();
+    assert_eq!(checkout.run(&[]).unwrap(), FILES);
+    checkout.git(&["switch", "main"]);
+    checkout.edit("feature");
+    checkout.git(&["switch", "release"]);
+    assert_eq!(checkout.missing(), NONE);
+}
+
+#[test]
+fn after_a_fix_the_named_checks_run_again_and_the_record_says_which_are_kept() {
+    let steps = [TABLE[0], empty(Kind::Blocking, "one"), empty(Kind::Blocking, "two")];
+    let checkout = Checkout::new();
+    let results = || Results::read(&steps, checkout.root.path(), checkout.dir.path()).unwrap();
+    let run = || schedule::run(results(), Choice::Missing, &[], |_, _| Ok(())).unwrap().len();
+    let states = || steps.map(|step| results().state(step.name));
+    assert_eq!(run(), 3);
+    let first = results().commit;
+    checkout.edit("fix");
+    results().repeat_only(&["one".to_owned()]).unwrap();
+    assert_eq!(states(), ["earlier", "to repeat", "kept"]);
+    assert_eq!((run(), states()), (2, ["passed", "passed", "kept"]));
+    assert!(results().missing().is_empty());
+    let list = Vec::from_iter(results().render().split_whitespace()).join(" ");
+    assert!(list.contains(&format!("two kept {first:.8} (1 kept, 2 passed)")), "{list}");
+    let record = fs::read_to_string(checkout.root.path().join(RELEASE_RECORD)).unwrap();
+    let ["{", one, two, "}"] = Vec::from_iter(record.lines())[..] else { panic!("{record}") };
+    let fix = results().commit;
+    assert!(one.contains(&format!(r#""commit":"{fix}""#)) && !one.contains("kept_for"), "{one}");
+    assert!(two.contains(&format!(r#""commit":"{first}""#)), "{two}");
+    assert!(two.contains(&format!(r#""kept_for":"{fix}""#)), "{two}");
+}
+
+#[test]
+fn a_pass_is_kept_for_one_commit_and_a_named_check_stays_due() {
+    let checkout = Checkout::new();
+    checkout.run(&["test", "soak"]).unwrap();
+    for fix in ["one", "two"] {
+        checkout.edit(fix);
+        assert_eq!((checkout.state("test"), checkout.missing()), ("earlier", ALL.to_vec()));
+        checkout.repeat_only(&[]).unwrap();
+        assert_eq!(["test", "soak"].map(|name| checkout.state(name)), ["kept", "earlier"]);
+        assert_eq!(checkout.run(&[]).unwrap(), FILES);
+    }
+    for name in ["tests", "build", "soak"] {
+        let error = checkout.repeat_only(&["test", name]).unwrap_err().to_string();
+        assert!(error.starts_with(&format!("{name} is no check")) && checkout.state("test") == "kept");
+    }
+    checkout.repeat_only(&["test"]).unwrap();
+    checkout.edit("three");
+    checkout.repeat_only(&[]).unwrap();
+    assert_eq!(checkout.run(&[]).unwrap(), ALL);
+    checkout.repeat_only(&["test"]).unwrap();
+    assert_eq!(checkout.state("test"), "passed");
+}
+
+#[test]
+fn a_pass_of_another_version_or_branch_cannot_be_kept() {
+    for case in ["version", "branch", "unknown commit"] {
+        let checkout = Checkout::new();
+        checkout.edit("feature");
+        checkout.run(&["test"]).unwrap();
+        match case {
+            "version" => checkout.set("test", "version", "0.1.0"),
+            "branch" => checkout.git(&["switch", "--create", "release", "HEAD~"]),
+            _ => checkout.set("test", "commit", "0123456789ab"),
+        }
+        assert_eq!(checkout.state("test"), "outdated", "{case}");
+        checkout.edit("fix");
+        checkout.repeat_only(&[]).unwrap();
+        assert_eq!((checkout.state("test"), checkout.missing()), ("outdated", ALL.to_vec()), "{case}");
+        checkout.set("test", "kept_for", checkout.results().commit);
+        assert_eq!(checkout.missing(), ALL, "{case}");
+    }
+}
+
+#[test]
+fn a_failure_cannot_be_kept() {
+    let checkout = Checkout::new();
+    checkout.run_with(&["test"], &[], |_| bail!("a leak")).unwrap();
+    checkout.edit("fix");
+    for names in [&[][..], &["test"]] {
+        checkout.repeat_only(names).unwrap();
+        assert_eq!((checkout.state("test"), checkout.missing()), ("FAILED", ALL.to_vec()));
     }
 }
 
@@ -183,7 +281,7 @@ fn another_machine_makes_the_files_again_and_repeats_no_check() {
     assert_eq!(checkout.run(&[]).unwrap(), ALL);
     checkout.commit();
     let other = Checkout { dir: tempfile::tempdir().unwrap(), ..checkout };
-    assert_eq!(other.run(&[]).unwrap(), ["build", "sign", "install"]);
+    assert_eq!(other.run(&[]).unwrap(), FILES);
 }
 
 #[test]
@@ -194,17 +292,17 @@ fn other_checks_are_listed_and_do_not_block_unless_they_have_failed() {
     checkout.edit("soak/new");
     assert_eq!(checkout.choose(Choice::Missing, &["sign"], |_| Ok(())).unwrap(), (ALL.to_vec(), true));
     let list = Vec::from_iter(checkout.results().render().split_whitespace()).join(" ");
-    let end = format!("soak outdated {commit:.8} fuzz not run bench not run (2 not run, 1 outdated)");
+    let end = format!("soak earlier {commit:.8} fuzz not run bench not run (1 earlier, 2 not run)");
     assert!(list.ends_with(&end), "{list}");
     assert!(!checkout.choose(AN_HOUR, &[], |_| bail!("a leak")).unwrap().1);
     assert_eq!(checkout.missing(), ["soak", "fuzz", "bench"]);
 }
 
 #[test]
-fn a_failure_blocks_until_the_check_passes_on_other_inputs() {
+fn a_failure_blocks_until_the_check_passes_on_another_commit() {
     let checkout = Checkout::new();
     checkout.run_with(&["soak"], &[], |_| bail!("a leak")).unwrap();
-    checkout.edit("soak.md");
+    checkout.commit();
     assert_eq!(checkout.run(&[]).unwrap(), ALL);
     checkout.run_with(&["soak"], &[], |_| Err(Interrupted.into())).unwrap_err();
     checkout.run_with(&["soak"], &[], |_| Err(CannotRun(String::new()).into())).unwrap();
@@ -214,8 +312,9 @@ fn a_failure_blocks_until_the_check_passes_on_other_inputs() {
     }
     assert!(checkout.results().render().contains("passed only when repeated"));
     checkout.edit("soak/fix");
-    assert_eq!(checkout.missing(), ["sign", "install", "soak"]);
-    assert_eq!(checkout.run(&[]).unwrap(), ["sign", "install", "soak"]);
+    checkout.repeat_only(&[]).unwrap();
+    assert_eq!(checkout.missing(), ["build", "sign", "install", "soak"]);
+    assert_eq!(checkout.run(&[]).unwrap(), ["build", "sign", "install", "soak"]);
     assert_eq!(checkout.missing(), NONE);
 }
 
@@ -223,23 +322,22 @@ fn a_failure_blocks_until_the_check_passes_on_other_inputs() {
 fn a_check_that_cannot_run_or_is_interrupted_has_neither_failed_nor_passed() {
     let checkout = Checkout::new();
     checkout.run_with(&["test"], &[], |_| Err(CannotRun(String::new()).into())).unwrap();
-    assert_eq!((checkout.results().state("test"), checkout.missing()), ("cannot run", ALL.to_vec()));
+    assert_eq!((checkout.state("test"), checkout.missing()), ("cannot run", ALL.to_vec()));
     checkout.run_with(&["test"], &[], |_| Err(Interrupted.into())).unwrap_err();
-    assert_eq!(checkout.results().state("test"), "unfinished");
+    assert_eq!(checkout.state("test"), "unfinished");
     checkout.run(&["test"]).unwrap();
-    assert_eq!(checkout.results().state("test"), "passed");
+    assert_eq!(checkout.state("test"), "passed");
 }
 
 #[test]
 fn the_stalest_checks_run_first_if_they_fit_into_the_time() {
     let checkout = Checkout::new();
     checkout.run(&["soak", "fuzz"]).unwrap();
-    let outdate = |file: &str| ["soak", "fuzz"].map(|folder| checkout.edit(&format!("{folder}/{file}")));
-    outdate("one");
+    checkout.edit("one");
     checkout.set("fuzz", "tried", 1);
     assert_eq!(checkout.stalest(), ["bench", "fuzz", "soak"]);
     assert_eq!(checkout.stalest(), NONE);
-    outdate("two");
+    checkout.edit("two");
     checkout.set("soak", "seconds", 3601);
     assert_eq!(checkout.stalest(), ["fuzz"]);
     checkout.set("soak", "seconds", 600);
@@ -252,7 +350,8 @@ fn figures_are_measured_once_for_a_version() {
     let checkout = Checkout::new();
     assert_eq!(checkout.stalest(), ["soak", "fuzz", "bench"]);
     checkout.edit("soak/new");
-    assert_eq!((checkout.stalest(), checkout.results().state("bench")), (vec!["soak"], "outdated"));
+    checkout.set("soak", "tried", 1);
+    assert_eq!((checkout.stalest(), checkout.state("bench")), (vec!["soak", "fuzz"], "earlier"));
     checkout.set("bench", "version", "0.1.0");
     assert_eq!(checkout.stalest(), ["bench"]);
 }
@@ -277,7 +376,7 @@ fn the_files_are_made_without_checks_and_without_a_key() {
 
 #[test]
 fn two_lanes_run_at_the_same_time_and_other_steps_alone() {
-    let check = |name| empty(Kind::Blocking, name, &[]);
+    let check = |name| empty(Kind::Blocking, name);
     let steps = [
         check("first").in_lane(Lane::Large),
         check("second").in_lane(Lane::Large),
@@ -310,6 +409,7 @@ fn the_choices_of_steps_exclude_each_other() {
     };
     assert_eq!(["soak api", "--stalest 60", "--files-only --sign a"].map(parses), [true; 3]);
     assert_eq!(["soak --list", "--stalest 0", "--files-only --stalest 5"].map(parses), [false; 3]);
+    assert_eq!(["--repeat arm debian", "--repeat", "soak --repeat arm"].map(parses), [true, false, false]);
 }
 
 #[test]
@@ -369,10 +469,11 @@ fn release<'a>(layout: &'a Layout, dir: &Path) -> Release<'a> {
 fn a_script_gets_its_flags_and_its_failure_names_the_log() {
     let (layout, dir) = (Layout::find(), tempfile::tempdir().unwrap());
     let release = release(&layout, dir.path());
-    let script = Action::Shell(r#"echo "$CI $gateway_suite $SKEP_RUN $SKEP_RELEASE_FILES" >&2; exit 3"#);
-    let step = step(Kind::Blocking, "one", "", &[], script).after(&[PACKAGES]).in_lane(Lane::Small);
+    let script =
+        Action::Shell(r#"echo "$CI $SKEP_CACHE $gateway_suite $SKEP_RUN $SKEP_RELEASE_FILES" >&2; exit 3"#);
+    let step = step(Kind::Blocking, "one", "", script).after(&[PACKAGES]).in_lane(Lane::Small);
     let error = release.execute(&step, &ui::Step::begin("one"), &tempfile::tempfile().unwrap()).unwrap_err();
-    let end = format!("logs/one.log ends with:\ntrue /a b one {}", release.files().display());
+    let end = format!("logs/one.log ends with:\ntrue off /a b one {}", release.files().display());
     assert!(error.to_string().ends_with(&end), "{error}");
 }
 
