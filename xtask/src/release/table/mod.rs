@@ -74,8 +74,7 @@ pub(super) const STEPS: &[Step] = &[
     of_build("debian", "the package on Debian's releases", long!("debian")).in_lane(Large),
     of_build("arm", "the package on ARM64", long!("arm")).in_lane(Large),
     of_build("three-servers", "three machines form a cluster", long!("three-servers")).in_lane(Large),
-    of_build("upgrade-last", "an upgrade from the last release",
-        Shell("SKEP_ONLY_LAST_RELEASE=1 CI=false xtask test --long upgrade")).in_lane(Small),
+    of_build("upgrade", "an upgrade from the last release", long!("upgrade")).in_lane(Small),
     of_build("restore", "a machine is rebuilt from S3", long!("restore")).in_lane(Small),
     of_build("power-short", "a loss of power for each clock",
         Shell("SKEP_EACH_CLOCK_ONCE=1 CI=false xtask test --long power")).in_lane(Small),
@@ -98,7 +97,6 @@ pub(super) const STEPS: &[Step] = &[
     step(Periodic, "cargo-install", "`cargo install` of all crates", Call(artifacts::install_all_crates)),
 
     step(Periodic, "power", "ten losses of power", long!("power")),
-    step(Periodic, "upgrade", "upgrades, also from 0.1.0", long!("upgrade")),
     step(Periodic, "crowded", "firewalld, Docker, WireGuard, NFS", long!("crowded")),
     step(Periodic, "runtimes", "crun, a machine's own containerd", long!("runtimes")),
     step(Periodic, "small", "a machine with 384 MiB", long!("small")),

@@ -73,16 +73,11 @@ fn all_that_is_checked_for_a_release_is_a_step() {
 }
 
 #[test]
-fn the_variables_that_shorten_a_check_are_those_that_it_reads() {
-    for (name, source) in [
-        ("power-short", include_str!("../../machines/power.rs")),
-        ("upgrade-last", include_str!("../../machines/upgrade.rs")),
-    ] {
-        let Shell(script) = named(name).action else { panic!("{name}") };
-        let (variable, full) = script.split_once("=1 ").unwrap();
-        assert!(source.contains(&format!("{variable:?}")), "{variable}");
-        assert!(STEPS.iter().any(|step| matches!(step.action, Shell(other) if other == full)), "{full}");
-    }
+fn the_variable_that_shortens_a_check_is_the_one_that_it_reads() {
+    let Shell(script) = named("power-short").action else { panic!("no script") };
+    let (variable, full) = script.split_once("=1 ").unwrap();
+    assert!(include_str!("../../machines/power.rs").contains(&format!("{variable:?}")), "{variable}");
+    assert!(STEPS.iter().any(|step| matches!(step.action, Shell(other) if other == full)), "{full}");
 }
 
 #[test]
