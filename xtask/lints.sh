@@ -17,6 +17,19 @@ is_linted() {
     esac
 }
 
+# `cargo xtask` links this folder to the cache, so that rustc's intermediate results outlast the checkout.
+for argument; do
+    shift
+    case $argument in
+    incremental=*/debug/incremental)
+        cache=${argument#incremental=}
+        cache=${cache%/debug/incremental}/incremental-cache
+        [ ! -O "$cache" ] || argument=incremental=$cache
+        ;;
+    esac
+    set -- "$@" "$argument"
+done
+
 if is_linted "$@"; then
     driver=$("$1" --print sysroot)/bin/clippy-driver
     [ ! -x "$driver" ] || exec "$driver" "$@"

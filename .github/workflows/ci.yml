@@ -25,9 +25,10 @@ jobs:
         # A test in xtask/src/gate/scripts.rs compares these lines with the groups of the two stages.
         include:
           - groups: fmt tidy deny advisories ruff scripts clients
-          - groups: clippy doc unit
+          - groups: clippy unit smoke
+          - groups: clippy-all doc integration
           - groups: bpf api
-          - groups: e2e
+          - groups: alone e2e
           - groups: slow
           - groups: machines docker
     steps:
@@ -36,8 +37,18 @@ jobs:
           # Checks read earlier commits.
           fetch-depth: 0
           persist-credentials: false
+      # Only the libraries: with the tools and rustc's intermediate results, the jobs would exceed GitHub's 10 GB.
+      - uses: actions/cache@v5
+        with:
+          path: ~/skep-cache/libraries-*
+          key: ${{ matrix.groups }} ${{ hashFiles('**/Cargo.lock', 'Cargo.toml', '.github/Dockerfile') }}
       - run: .github/start-debian.sh
-      - run: docker exec debian cargo xtask test ${{ matrix.groups }}
+      # The cache must belong to the user who runs the gate, and `docker cp` changes the owner in both directions.
+      - run: mkdir -p ~/skep-cache && docker cp ~/skep-cache debian:/var/cache/skep
+      - run: docker exec --env SKEP_CACHE=/var/cache/skep --env CARGO_INCREMENTAL=0 debian cargo xtask test ${{ matrix.groups }}
+      - run: |
+          docker exec debian sh -c 'rm -rf /var/cache/skep/tools-*'
+          rm -rf ~/skep-cache && docker cp debian:/var/cache/skep ~/skep-cache
 
   files:
     name: files of the release

@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 use skep_images::load::Outcome;
@@ -32,6 +32,18 @@ pub struct TestCluster {
     /// Client of the API server, with the administrator's credentials.
     pub api: Api,
     pub(crate) kubectl: PathBuf,
+}
+
+/// Refuses a cluster that could disturb those that nextest runs beside this test.
+fn of_right_class(config: Config) -> Result<Config> {
+    match std::env::var("NEXTEST_TEST_GROUP").as_deref() {
+        Ok("machine") | Err(_) => Ok(config),
+        Ok(_) if config.lan.is_none() => {
+            bail!("the machine is this test's node: move the test into a module `host`")
+        }
+        Ok("namespaces") => Ok(config),
+        Ok(_) => bail!("this test starts nodes: move it out of the module `api`"),
+    }
 }
 
 impl TestCluster {
@@ -64,7 +76,7 @@ impl TestCluster {
         Ok((config, layout))
     }
 
-    /// Starts a cluster whose only node is the machine, and waits until it is Ready. Only one test at a time may do so. If the node can be
+    /// Starts a cluster whose only node is the machine, and waits until it is Ready. The test must be in a module `host`. If the node can be
     /// in a network namespace, choose [`TestCluster::start_nodes`].
     ///
     /// # Errors
@@ -204,7 +216,7 @@ impl TestCluster {
     ) -> Result<Self> {
         let layout = Layout::find();
         let kubectl = xtask::kubectl::recent(&layout)?;
-        let config = record::create(|_| adjust(Self::plan()?.0))?;
+        let config = record::create(|_| adjust(Self::plan()?.0).and_then(of_right_class))?;
         match prepare(&config).and_then(|()| up::up(&config, &layout)) {
             Ok(api) => Ok(TestCluster { config, layout, api, kubectl }),
             Err(error) => {

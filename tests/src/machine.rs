@@ -21,8 +21,18 @@ pub struct Snapshot {
 
 impl Snapshot {
     /// Takes a snapshot, without what systemd creates at any time for its services and for logins.
+    ///
+    /// # Panics
+    /// In a test beside which nextest runs others.
     #[must_use]
     pub fn take() -> Self {
+        let is_alone = |test: String| test.split("::").any(|module| module == "alone");
+        let advice = "this test would find the clusters of others: move it into a module `alone`";
+        assert!(std::env::var("NEXTEST_TEST_NAME").ok().is_none_or(is_alone), "{advice}");
+        Self::read()
+    }
+
+    fn read() -> Self {
         let mounts: BTreeSet<String> = kernel::mounts()
             .iter()
             .filter(|mount| !SYSTEMD_MOUNTS.iter().any(|at| mount.at.starts_with(at)))
@@ -84,7 +94,7 @@ impl Snapshot {
     pub fn added_since(&self) -> Vec<String> {
         let mut added = Vec::new();
         let _ = proc::until(Duration::from_secs(20), || {
-            added = self.added(&Snapshot::take());
+            added = self.added(&Snapshot::read());
             added.is_empty()
         });
         added
@@ -102,7 +112,7 @@ impl TestCluster {
         let name = self.config.name.clone();
         let pinned = tree(&self.config.pins()).into_iter().filter(|pin| pin.contains("/programs/"));
         let programs = Vec::from_iter(pinned.filter_map(|pin| Some(ProgramInfo::from_pin(pin).ok()?.id())));
-        let find = || Snapshot::take().of_cluster(&name, &programs);
+        let find = || Snapshot::read().of_cluster(&name, &programs);
         let mut found = find();
         for kind in ["process", "pin", "cgroup", "mount", "interface", "route", "file", "eBPF program"] {
             assert!(found.iter().any(|line| line.starts_with(kind)), "the cluster has no {kind}: {found:?}");
@@ -207,7 +217,7 @@ mod tests {
 
     #[test]
     fn snapshot_has_interfaces_and_mounts() {
-        let now = Snapshot::take();
+        let now = Snapshot::read();
         assert!(now.kinds["interface"].contains("lo"));
         assert!(!now.kinds["mount"].is_empty());
     }

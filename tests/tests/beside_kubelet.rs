@@ -178,99 +178,110 @@ fn calls_are_counted(cluster: &TestCluster, node: &mut KubeletNode<'_>, ip: IpAd
     Ok(())
 }
 
-#[test]
-fn services_work_beside_another_cni_plugin() -> Result<()> {
-    let cluster = TestCluster::start_nodes(2)?;
-    let mut node = KubeletNode::take_over(&cluster, 2)?;
-    start_services(&cluster, &mut node)?;
-    let network = other_plugin(&cluster)?;
-    let ip = node.start_pod("web", &network)?;
-    let (service, port) = expose(&cluster, "web")?;
-    let other = Server::start(&cluster, 1, |_| ())?;
-    let (other_service, _) = expose(&cluster, &other.name)?;
-
-    for target in [SocketAddr::new(ip, 8080), service, SocketAddr::new(cluster.node(2)?.ip.into(), port)] {
-        other.reaches(&cluster, target, &["web"])?;
-        node_reaches(&cluster, 2, target, &["web"])?;
-    }
-    let outcome = node.load_from_pod("web", &[&other_service.to_string(), "--requests", "30"])?;
-    assert_eq!((outcome.failed, outcome.responses()), (0, 30), "{outcome:?}");
-    find_by_name(&node, &other.name, other_service)?;
-    calls_are_counted(&cluster, &mut node, ip)?;
-
-    // Requests go on while another agent replaces a killed one.
-    let plan = ["--requests", "50", "--rate", "50"];
-    let clients = start_clients(&cluster, &node, (other.name.as_str(), other_service), port, &plan)?;
-    node.stop_agent(Signal::SIGKILL)?;
-    start_services(&cluster, &mut node)?;
-    for client in clients {
-        let outcome = client.outcome()?;
-        assert_eq!((outcome.failed, outcome.responses()), (0, 50), "{outcome:?}");
-    }
-
-    // Without the agent Services still work, until it is removed.
-    node.stop_agent(Signal::SIGTERM)?;
-    node_reaches(&cluster, 2, other_service, &[&other.name])?;
-    node.remove("services")?;
-    assert_eq!(node.leftovers()?, Vec::<String>::new());
-    // A single request: without an answer, each takes as long as its time limit.
-    let last = ["--requests", "1", "--timeout-ms", "2000"];
-    let outcome = cluster.load_from_node(2, &[&[&*other_service.to_string()], &last[..]].concat())?;
-    assert_eq!((outcome.failed, outcome.responses()), (1, 0), "a Service works without agent: {outcome:?}");
-    node_reaches(&cluster, 2, SocketAddr::new(ip, 8080), &["web"])
-}
-
 /// Requests that each client sends while kube-proxy is replaced. One of 10,000 may fail.
 const REQUESTS: u64 = 10_000;
 
-#[test]
-fn requests_succeed_while_kube_proxy_is_replaced_and_brought_back() -> Result<()> {
-    let cluster = TestCluster::start_nodes(2)?;
-    let mut node = KubeletNode::take_over(&cluster, 2)?;
-    let mut network = other_plugin(&cluster)?;
-    // Like other nodes, this one uses netfilter's connection table also without kube-proxy.
-    network["ipMasq"] = json!(true);
-    let ip = node.start_pod("web", &network)?;
-    let (service, port) = expose(&cluster, "web")?;
-    let outside = SocketAddr::new(cluster.node(2)?.ip.into(), port);
-    for (mode, client) in [(Mode::Iptables, "client-1"), (Mode::Nftables, "client-2")] {
-        // With an address of its own, it does not use the ports of the former one again.
-        node.start_pod(client, &network)?;
-        let proxy = KubeProxy::new(&cluster, 2, mode, (service, port), ip)?;
-        proxy.start()?;
-        let requests = REQUESTS.to_string();
-        let plan =
-            ["--requests", &requests, "--rate", "1000", "--concurrency", "20", "--timeout-ms", "10000"];
-        let from_pod = node.start_load_from_pod(client, &[&[&*service.to_string()], &plan[..]].concat())?;
-        let from_outside =
-            cluster.start_load_from_node(1, &[&[&*outside.to_string()], &plan[..]].concat())?;
-        let plan = ["--requests", "1000", "--rate", "100", "--concurrency", "10", "--timeout-ms", "10000"];
-        let kept =
-            node.start_load_from_pod(client, &[&[&*service.to_string(), "--keep"], &plan[..]].concat())?;
+mod slow {
+    use super::*;
 
-        let pause = || thread::sleep(Duration::from_secs(1));
-        pause();
+    #[test]
+    fn services_work_beside_another_cni_plugin() -> Result<()> {
+        let cluster = TestCluster::start_nodes(2)?;
+        let mut node = KubeletNode::take_over(&cluster, 2)?;
         start_services(&cluster, &mut node)?;
-        proxy.remove()?;
-        pause();
-        proxy.start()?;
-        pause();
-        node.stop_agent(Signal::SIGTERM)?;
-        node.remove("services")?;
-        for (place, load) in [("pod", from_pod), ("outside", from_outside)] {
-            let outcome = load.outcome()?;
-            assert!(
-                outcome.failed <= REQUESTS / 10_000 && outcome.sent == REQUESTS,
-                "{mode:?}, {place}: {outcome:?}"
-            );
+        let network = other_plugin(&cluster)?;
+        let ip = node.start_pod("web", &network)?;
+        let (service, port) = expose(&cluster, "web")?;
+        let other = Server::start(&cluster, 1, |_| ())?;
+        let (other_service, _) = expose(&cluster, &other.name)?;
+
+        for target in [SocketAddr::new(ip, 8080), service, SocketAddr::new(cluster.node(2)?.ip.into(), port)]
+        {
+            other.reaches(&cluster, target, &["web"])?;
+            node_reaches(&cluster, 2, target, &["web"])?;
         }
-        let outcome = kept.outcome()?;
+        let outcome = node.load_from_pod("web", &[&other_service.to_string(), "--requests", "30"])?;
+        assert_eq!((outcome.failed, outcome.responses()), (0, 30), "{outcome:?}");
+        find_by_name(&node, &other.name, other_service)?;
+        calls_are_counted(&cluster, &mut node, ip)?;
+
+        // Requests go on while another agent replaces a killed one.
+        let plan = ["--requests", "50", "--rate", "50"];
+        let clients = start_clients(&cluster, &node, (other.name.as_str(), other_service), port, &plan)?;
+        node.stop_agent(Signal::SIGKILL)?;
+        start_services(&cluster, &mut node)?;
+        for client in clients {
+            let outcome = client.outcome()?;
+            assert_eq!((outcome.failed, outcome.responses()), (0, 50), "{outcome:?}");
+        }
+
+        // Without the agent Services still work, until it is removed.
+        node.stop_agent(Signal::SIGTERM)?;
+        node_reaches(&cluster, 2, other_service, &[&other.name])?;
+        node.remove("services")?;
+        assert_eq!(node.leftovers()?, Vec::<String>::new());
+        // A single request: without an answer, each takes as long as its time limit.
+        let last = ["--requests", "1", "--timeout-ms", "2000"];
+        let outcome = cluster.load_from_node(2, &[&[&*other_service.to_string()], &last[..]].concat())?;
         assert_eq!(
             (outcome.failed, outcome.responses()),
-            (0, 1000),
-            "{mode:?}, open connections: {outcome:?}"
+            (1, 0),
+            "a Service works without agent: {outcome:?}"
         );
-        proxy.remove()?;
+        node_reaches(&cluster, 2, SocketAddr::new(ip, 8080), &["web"])
     }
-    Ok(())
+
+    #[test]
+    fn requests_succeed_while_kube_proxy_is_replaced_and_brought_back() -> Result<()> {
+        let cluster = TestCluster::start_nodes(2)?;
+        let mut node = KubeletNode::take_over(&cluster, 2)?;
+        let mut network = other_plugin(&cluster)?;
+        // Like other nodes, this one uses netfilter's connection table also without kube-proxy.
+        network["ipMasq"] = json!(true);
+        let ip = node.start_pod("web", &network)?;
+        let (service, port) = expose(&cluster, "web")?;
+        let outside = SocketAddr::new(cluster.node(2)?.ip.into(), port);
+        for (mode, client) in [(Mode::Iptables, "client-1"), (Mode::Nftables, "client-2")] {
+            // With an address of its own, it does not use the ports of the former one again.
+            node.start_pod(client, &network)?;
+            let proxy = KubeProxy::new(&cluster, 2, mode, (service, port), ip)?;
+            proxy.start()?;
+            let requests = REQUESTS.to_string();
+            let plan =
+                ["--requests", &requests, "--rate", "1000", "--concurrency", "20", "--timeout-ms", "10000"];
+            let from_pod =
+                node.start_load_from_pod(client, &[&[&*service.to_string()], &plan[..]].concat())?;
+            let from_outside =
+                cluster.start_load_from_node(1, &[&[&*outside.to_string()], &plan[..]].concat())?;
+            let plan =
+                ["--requests", "1000", "--rate", "100", "--concurrency", "10", "--timeout-ms", "10000"];
+            let kept =
+                node.start_load_from_pod(client, &[&[&*service.to_string(), "--keep"], &plan[..]].concat())?;
+
+            let pause = || thread::sleep(Duration::from_secs(1));
+            pause();
+            start_services(&cluster, &mut node)?;
+            proxy.remove()?;
+            pause();
+            proxy.start()?;
+            pause();
+            node.stop_agent(Signal::SIGTERM)?;
+            node.remove("services")?;
+            for (place, load) in [("pod", from_pod), ("outside", from_outside)] {
+                let outcome = load.outcome()?;
+                assert!(
+                    outcome.failed <= REQUESTS / 10_000 && outcome.sent == REQUESTS,
+                    "{mode:?}, {place}: {outcome:?}"
+                );
+            }
+            let outcome = kept.outcome()?;
+            assert_eq!(
+                (outcome.failed, outcome.responses()),
+                (0, 1000),
+                "{mode:?}, open connections: {outcome:?}"
+            );
+            proxy.remove()?;
+        }
+        Ok(())
+    }
 }

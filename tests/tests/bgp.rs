@@ -22,14 +22,18 @@ const PEERS: &str = "/apis/network.skep.dev/v1/bgppeers";
 /// The client's addresses; the router has the first ones of these networks.
 const CLIENT: [&str; 2] = ["198.51.100.2", "2001:db8:c::2"];
 
-#[test]
-fn bird_spreads_clients_over_nodes_and_carries_pods() -> Result<()> {
-    run(Software::Bird)
-}
+mod slow {
+    use super::*;
 
-#[test]
-fn frr_spreads_clients_over_nodes_and_carries_pods() -> Result<()> {
-    run(Software::Frr)
+    #[test]
+    fn bird_spreads_clients_over_nodes_and_carries_pods() -> Result<()> {
+        run(Software::Bird)
+    }
+
+    #[test]
+    fn frr_spreads_clients_over_nodes_and_carries_pods() -> Result<()> {
+        run(Software::Frr)
+    }
 }
 
 fn run(software: Software) -> Result<()> {

@@ -27,36 +27,42 @@ fn ask_for_a_connection(cluster: &TestCluster, number: usize) -> Result<ApiRespo
     )
 }
 
-#[test]
-fn a_cloud_initializes_nodes_and_routes_their_pods() -> Result<()> {
-    let cluster = TestCluster::start_in_namespaces(2, 2, &["--cloud-provider=external", "--tunnel=never"])?;
-    let addresses = [
-        json!([{"type": "InternalIP", "address": cluster.node(1)?.ip}, {"type": "ExternalIP", "address": "192.0.2.1"}]),
-        // A machine without a private network.
-        json!([{"type": "ExternalIP", "address": cluster.node(2)?.ip}]),
-    ];
-    for (number, addresses) in (1..).zip(&addresses) {
-        initialize(&cluster, number, addresses)?;
-    }
-    let servers = [Server::start(&cluster, 1, |_| ())?, Server::start(&cluster, 2, |_| ())?];
-    for (from, to) in [(&servers[0], &servers[1]), (&servers[1], &servers[0])] {
-        let target = to.targets().next().context("no address")?.to_string();
-        let peer = || from.run(&cluster, &["get", &target, "/peer"]);
-        cluster.wait("the other pod", || peer().is_ok_and(|peer| peer.trim() == from.ips[0].to_string()))?;
-        assert!(on(&cluster, from.node, "ip", "link show dev skep-vxlan").is_err());
-    }
+mod slow {
+    use super::*;
 
-    // A new agent writes the status at once.
-    cluster.kill_on(1, "skep-agent")?;
-    let unknown = json!({"status": {"conditions": [{"type": "Ready", "status": "Unknown"}]}});
-    cluster.api.merge("/api/v1/nodes/node-1/status", &unknown)?.success()?;
-    cluster.start_agent_on(1)?;
-    cluster.wait("its status", || {
-        node(&cluster, 1).is_ok_and(|node| condition(&node, "Ready") == Some("True"))
-    })?;
-    assert_eq!(node(&cluster, 1)?["status"]["addresses"], addresses[0]);
-    assert!(elements(&node(&cluster, 1)?["spec"]["taints"]).iter().all(|taint| taint["value"] != "true"));
-    nodes_learn_only_whether_the_server_reaches_them(&cluster)
+    #[test]
+    fn a_cloud_initializes_nodes_and_routes_their_pods() -> Result<()> {
+        let cluster =
+            TestCluster::start_in_namespaces(2, 2, &["--cloud-provider=external", "--tunnel=never"])?;
+        let addresses = [
+            json!([{"type": "InternalIP", "address": cluster.node(1)?.ip}, {"type": "ExternalIP", "address": "192.0.2.1"}]),
+            // A machine without a private network.
+            json!([{"type": "ExternalIP", "address": cluster.node(2)?.ip}]),
+        ];
+        for (number, addresses) in (1..).zip(&addresses) {
+            initialize(&cluster, number, addresses)?;
+        }
+        let servers = [Server::start(&cluster, 1, |_| ())?, Server::start(&cluster, 2, |_| ())?];
+        for (from, to) in [(&servers[0], &servers[1]), (&servers[1], &servers[0])] {
+            let target = to.targets().next().context("no address")?.to_string();
+            let peer = || from.run(&cluster, &["get", &target, "/peer"]);
+            cluster
+                .wait("the other pod", || peer().is_ok_and(|peer| peer.trim() == from.ips[0].to_string()))?;
+            assert!(on(&cluster, from.node, "ip", "link show dev skep-vxlan").is_err());
+        }
+
+        // A new agent writes the status at once.
+        cluster.kill_on(1, "skep-agent")?;
+        let unknown = json!({"status": {"conditions": [{"type": "Ready", "status": "Unknown"}]}});
+        cluster.api.merge("/api/v1/nodes/node-1/status", &unknown)?.success()?;
+        cluster.start_agent_on(1)?;
+        cluster.wait("its status", || {
+            node(&cluster, 1).is_ok_and(|node| condition(&node, "Ready") == Some("True"))
+        })?;
+        assert_eq!(node(&cluster, 1)?["status"]["addresses"], addresses[0]);
+        assert!(elements(&node(&cluster, 1)?["spec"]["taints"]).iter().all(|taint| taint["value"] != "true"));
+        nodes_learn_only_whether_the_server_reaches_them(&cluster)
+    }
 }
 
 fn initialize(cluster: &TestCluster, number: usize, addresses: &Value) -> Result<()> {

@@ -59,17 +59,6 @@ fn sizes(cluster: &TestCluster) -> Result<[Value; 2]> {
     Ok([deployment["spec"]["replicas"].clone(), offer["spec"]["pieces"].clone()])
 }
 
-#[test]
-fn chart_with_hooks_is_installed_upgraded_rolled_back_and_uninstalled() -> Result<()> {
-    let cluster = TestCluster::start_nodes(1)?;
-    let chart = cluster.layout.root.join("tests/fixtures/chart");
-    for program in xtask::helm::both_versions(&cluster.layout)? {
-        println!("with {}", program.display());
-        manage_release(&Helm { cluster: &cluster, program }, &chart)?;
-    }
-    Ok(())
-}
-
 fn manage_release(helm: &Helm<'_>, chart: &Path) -> Result<()> {
     let cluster = helm.cluster;
     let chart = chart.display().to_string();
@@ -134,45 +123,60 @@ fn manage_own_chart(helm: &Helm<'_>) -> Result<()> {
     helm.run(&[&["uninstall", "skep", "--namespace=kube-system"][..], &wait[..]].concat()).map(drop)
 }
 
-#[test]
-fn own_chart_changes_nothing_until_a_kubelet_replaces_the_agent_of_the_node() -> Result<()> {
-    let cluster = TestCluster::start_nodes(1)?;
-    for program in skep_tests::versions(xtask::helm::both_versions(&cluster.layout)?) {
-        println!("with {}", program.display());
-        manage_own_chart(&Helm { cluster: &cluster, program })?;
-    }
-    let (config, node) = (&cluster.config, cluster.node(1)?);
-    let (data, log) = (config.node_run(node).join("chart"), config.log("skep-agent-chart"));
-    let mut agent = command(cluster.layout.bin().join("skep-agent"));
-    agent.args(["--role=services", &format!("--node-name={}", node.name)]);
-    agent.arg("--kubeconfig").arg(config.kubeconfig()).arg("--data-dir").arg(&data);
-    agent.arg(format!("--cluster-name={}", config.name));
-    agent.arg(format!("--service-cluster-ip-range={}", config.service_cidrs()));
-    let token = config.node_dir(node).join("metrics-token");
-    fs::write(&token, "right")?;
-    agent.arg("--daemonset=kube-system/chart").arg("--metrics-token-file").arg(&token);
-    agent.args(cgroup_root(config, node)?.map(|root| format!("--cgroup-root={}", root.display())));
-    daemon(&on_node(config, node, &agent), &log)?;
-    let answer = |path: &str| demo_on(&cluster, 1, &format!("get 127.0.0.1:10246 {path}"));
-    let messages = || fs::read_to_string(&log).unwrap_or_default();
-    cluster.wait("the agent to be ready", || answer("/readyz").is_ok()).with_context(messages)?;
-    assert!(messages().contains("this one changes nothing until a kubelet takes over"));
-    assert!(!data.exists() && answer("/skep/status").is_err());
+mod slow {
+    use super::*;
 
-    // As if a kubelet renewed the lease now.
-    let former = cluster.process("skep-agent")?;
-    former.signal(Signal::SIGTERM);
-    ensure!(former.wait_gone(Duration::from_secs(60)), "the agent of the node did not end");
-    let lease = format!("/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases/{}", node.name);
-    let renewal = json!({"spec": {"renewTime": "2026-01-01T00:00:00.000000Z"}});
-    cluster.api.merge(&format!("{lease}?fieldManager=kubelet"), &renewal)?.success()?;
-    let is_refused = |path: &str| {
-        let target = (Ipv4Addr::LOCALHOST, 10246).into();
-        let get = || skep_images::load::get(target, path, Duration::from_secs(5));
-        matches!(kernel::in_netns(config.netns(node).as_deref(), get), Ok(Ok(it)) if it.status == 403)
-    };
-    let serves = || is_refused("/skep/status") && answer("/readyz").is_ok();
-    cluster.wait("the other agent to serve Services", serves).with_context(messages)?;
-    assert!(["/metrics", "/skep/edges", "/skep/flows"].into_iter().all(is_refused));
-    Ok(())
+    #[test]
+    fn chart_with_hooks_is_installed_upgraded_rolled_back_and_uninstalled() -> Result<()> {
+        let cluster = TestCluster::start_nodes(1)?;
+        let chart = cluster.layout.root.join("tests/fixtures/chart");
+        for program in xtask::helm::both_versions(&cluster.layout)? {
+            println!("with {}", program.display());
+            manage_release(&Helm { cluster: &cluster, program }, &chart)?;
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn own_chart_changes_nothing_until_a_kubelet_replaces_the_agent_of_the_node() -> Result<()> {
+        let cluster = TestCluster::start_nodes(1)?;
+        for program in skep_tests::versions(xtask::helm::both_versions(&cluster.layout)?) {
+            println!("with {}", program.display());
+            manage_own_chart(&Helm { cluster: &cluster, program })?;
+        }
+        let (config, node) = (&cluster.config, cluster.node(1)?);
+        let (data, log) = (config.node_run(node).join("chart"), config.log("skep-agent-chart"));
+        let mut agent = command(cluster.layout.bin().join("skep-agent"));
+        agent.args(["--role=services", &format!("--node-name={}", node.name)]);
+        agent.arg("--kubeconfig").arg(config.kubeconfig()).arg("--data-dir").arg(&data);
+        agent.arg(format!("--cluster-name={}", config.name));
+        agent.arg(format!("--service-cluster-ip-range={}", config.service_cidrs()));
+        let token = config.node_dir(node).join("metrics-token");
+        fs::write(&token, "right")?;
+        agent.arg("--daemonset=kube-system/chart").arg("--metrics-token-file").arg(&token);
+        agent.args(cgroup_root(config, node)?.map(|root| format!("--cgroup-root={}", root.display())));
+        daemon(&on_node(config, node, &agent), &log)?;
+        let answer = |path: &str| demo_on(&cluster, 1, &format!("get 127.0.0.1:10246 {path}"));
+        let messages = || fs::read_to_string(&log).unwrap_or_default();
+        cluster.wait("the agent to be ready", || answer("/readyz").is_ok()).with_context(messages)?;
+        assert!(messages().contains("this one changes nothing until a kubelet takes over"));
+        assert!(!data.exists() && answer("/skep/status").is_err());
+
+        // As if a kubelet renewed the lease now.
+        let former = cluster.process("skep-agent")?;
+        former.signal(Signal::SIGTERM);
+        ensure!(former.wait_gone(Duration::from_secs(60)), "the agent of the node did not end");
+        let lease = format!("/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases/{}", node.name);
+        let renewal = json!({"spec": {"renewTime": "2026-01-01T00:00:00.000000Z"}});
+        cluster.api.merge(&format!("{lease}?fieldManager=kubelet"), &renewal)?.success()?;
+        let is_refused = |path: &str| {
+            let target = (Ipv4Addr::LOCALHOST, 10246).into();
+            let get = || skep_images::load::get(target, path, Duration::from_secs(5));
+            matches!(kernel::in_netns(config.netns(node).as_deref(), get), Ok(Ok(it)) if it.status == 403)
+        };
+        let serves = || is_refused("/skep/status") && answer("/readyz").is_ok();
+        cluster.wait("the other agent to serve Services", serves).with_context(messages)?;
+        assert!(["/metrics", "/skep/edges", "/skep/flows"].into_iter().all(is_refused));
+        Ok(())
+    }
 }

@@ -31,56 +31,68 @@ fn runs(kinds: &[(&str, Stage)]) -> Vec<Run> {
     kinds.iter().map(|(name, stage)| ((*name).to_owned(), *stage)).collect()
 }
 
-#[test]
-fn why_names_the_cause_of_staged_incidents_and_blames_nothing_else() -> Result<()> {
-    let seed = run::seed().unwrap_or(1);
-    let healthy = (1..=HEALTHY_RUNS).map(|number| (format!("healthy-{number}"), kinds::healthy as Stage));
-    let mut shared = [runs(OF_TIMES), runs(WITHOUT_TIMES), healthy.collect()].concat();
-    let mut alone = runs(OF_NODES);
-    let all: Vec<String> =
-        shared.iter().chain(&alone).map(|(name, _)| name.clone()).chain([OUTAGE.to_owned()]).collect();
-    let chosen: Vec<String> = match env::var("SKEP_INCIDENTS") {
-        Ok(names) => names.split(',').map(str::to_owned).collect(),
-        Err(_) if run::is_long() => all.clone(),
-        Err(_) => {
-            Random::new(seed).sample(runs(WITHOUT_TIMES), 2).into_iter().map(|(name, _)| name).collect()
-        }
-    };
-    ensure!(chosen.iter().all(|name| all.contains(name)), "SKEP_INCIDENTS: choose from {}", all.join(","));
-    shared.retain(|(name, _)| chosen.contains(name));
-    alone.retain(|(name, _)| chosen.contains(name));
-    let minutes: u64 = env::var("SKEP_OUTAGE_MINUTES").map_or(Ok(2), |minutes| minutes.parse())?;
+mod slow {
+    use super::*;
 
-    let cluster = TestCluster::start_nodes(3)?;
-    let lab = Lab { cluster: &cluster, seed, start: Instant::now(), failed: Mutex::default() };
-    thread::scope(|scope| {
-        let outage = chosen.iter().any(|name| name == OUTAGE).then(|| {
-            scope.spawn(|| {
-                lab.attempt(OUTAGE, kinds::outage).map(|(shop, cause)| (shop, cause, Instant::now()))
-            })
-        });
-        let queue = Mutex::new(shared.iter());
-        let next = || queue.lock().ok()?.next();
-        in_parallel(&[(); LANES], |()| {
-            std::iter::from_fn(next).for_each(|run| lab.run(run));
-            Ok(())
+    #[test]
+    fn why_names_the_cause_of_staged_incidents_and_blames_nothing_else() -> Result<()> {
+        let seed = run::seed().unwrap_or(1);
+        let healthy = (1..=HEALTHY_RUNS).map(|number| (format!("healthy-{number}"), kinds::healthy as Stage));
+        let mut shared = [runs(OF_TIMES), runs(WITHOUT_TIMES), healthy.collect()].concat();
+        let mut alone = runs(OF_NODES);
+        let all: Vec<String> =
+            shared.iter().chain(&alone).map(|(name, _)| name.clone()).chain([OUTAGE.to_owned()]).collect();
+        let chosen: Vec<String> = match env::var("SKEP_INCIDENTS") {
+            Ok(names) => names.split(',').map(str::to_owned).collect(),
+            Err(_) if run::is_long() => all.clone(),
+            Err(_) => {
+                Random::new(seed).sample(runs(WITHOUT_TIMES), 2).into_iter().map(|(name, _)| name).collect()
+            }
+        };
+        ensure!(
+            chosen.iter().all(|name| all.contains(name)),
+            "SKEP_INCIDENTS: choose from {}",
+            all.join(",")
+        );
+        shared.retain(|(name, _)| chosen.contains(name));
+        alone.retain(|(name, _)| chosen.contains(name));
+        let minutes: u64 = env::var("SKEP_OUTAGE_MINUTES").map_or(Ok(2), |minutes| minutes.parse())?;
+
+        let cluster = TestCluster::start_nodes(3)?;
+        let lab = Lab { cluster: &cluster, seed, start: Instant::now(), failed: Mutex::default() };
+        thread::scope(|scope| {
+            let outage = chosen.iter().any(|name| name == OUTAGE).then(|| {
+                scope.spawn(|| {
+                    lab.attempt(OUTAGE, kinds::outage).map(|(shop, cause)| (shop, cause, Instant::now()))
+                })
+            });
+            let queue = Mutex::new(shared.iter());
+            let next = || queue.lock().ok()?.next();
+            in_parallel(&[(); LANES], |()| {
+                std::iter::from_fn(next).for_each(|run| lab.run(run));
+                Ok(())
+            })?;
+            let outage = outage.map(|thread| thread.join().map_err(|_| anyhow!("a thread panicked")));
+            if let Some((shop, cause, end)) = outage.transpose()?.flatten() {
+                thread::sleep(Duration::from_secs(60 * minutes).saturating_sub(end.elapsed()));
+                let answer =
+                    shop.stays_healthy("--since 1m", || true).and_then(|_| shop.names(&cause, "--since 30m"));
+                lab.report(
+                    &shop,
+                    answer.map(|text| format!("{} s after its end:\n{text}", end.elapsed().as_secs())),
+                );
+            }
+            anyhow::Ok(())
         })?;
-        let outage = outage.map(|thread| thread.join().map_err(|_| anyhow!("a thread panicked")));
-        if let Some((shop, cause, end)) = outage.transpose()?.flatten() {
-            thread::sleep(Duration::from_secs(60 * minutes).saturating_sub(end.elapsed()));
-            let answer =
-                shop.stays_healthy("--since 1m", || true).and_then(|_| shop.names(&cause, "--since 30m"));
-            lab.report(
-                &shop,
-                answer.map(|text| format!("{} s after its end:\n{text}", end.elapsed().as_secs())),
-            );
-        }
-        anyhow::Ok(())
-    })?;
-    alone.iter().for_each(|run| lab.run(run));
-    let failed = lab.failed.into_inner()?;
-    ensure!(failed.is_empty(), "see above; repeat with SKEP_SEED={seed} SKEP_INCIDENTS={}", failed.join(","));
-    Ok(())
+        alone.iter().for_each(|run| lab.run(run));
+        let failed = lab.failed.into_inner()?;
+        ensure!(
+            failed.is_empty(),
+            "see above; repeat with SKEP_SEED={seed} SKEP_INCIDENTS={}",
+            failed.join(",")
+        );
+        Ok(())
+    }
 }
 
 struct Lab<'a> {

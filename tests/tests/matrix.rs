@@ -314,11 +314,15 @@ fn services_of_all_kinds_reach_the_eligible_backends() -> Result<()> {
     Matrix::start(&cases, false)?.check_all(&cases)
 }
 
-#[test]
-fn direct_server_return_preserves_the_client_address() -> Result<()> {
-    let mut cases = possible_cases()?;
-    cases.retain(|case| case.by_uplink() && case.policy == Policy::Cluster);
-    Matrix::start(&cases, true)?.check_all(&cases)
+mod slow {
+    use super::*;
+
+    #[test]
+    fn direct_server_return_preserves_the_client_address() -> Result<()> {
+        let mut cases = possible_cases()?;
+        cases.retain(|case| case.by_uplink() && case.policy == Policy::Cluster);
+        Matrix::start(&cases, true)?.check_all(&cases)
+    }
 }
 
 /// The cases that this machine can run.

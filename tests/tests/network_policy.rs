@@ -335,27 +335,35 @@ fn cluster_policies_come_first(scene: &Scene<'_>) -> Result<()> {
     scene.expect("everything to be open without policies", &[ALL, ALL, ALL])
 }
 
-#[test]
-fn policies_hold_for_open_connections_restarts_and_new_pods() -> Result<()> {
-    let cluster = TestCluster::start_nodes(2)?;
-    let mut scene = Scene::start(&cluster)?;
-    scene.add_client(1, ["default", "near"], "client", KEPT)?;
-    scene.add_client(2, ["default", "far"], "client", KEPT)?;
-    scene.add_client(1, ["default", "stranger"], "none", NEW)?;
-    scene.add_client(2, [OTHER, "guest"], "client", NEW)?;
-    scene.expect("everything to be open without a policy", &[ALL, ALL, ALL, ALL])?;
-    let clients = json!({"from": [{"podSelector": labelled("role", "client")}]});
-    scene.ingress(&json!([clients]))?;
-    scene.expect("other clients to be refused", &[ALL, ALL, NONE, NONE])?;
-    restart_of_the_agent_interrupts_and_opens_nothing(&scene, &clients)?;
-    scene.ingress(&json!([]))?;
-    scene.expect("open connections to be cut", &[NONE, NONE, NONE, NONE])?;
-    scene.delete("web")?;
-    scene.expect("everything to be open after the policy", &[ALL, ALL, ALL, ALL])?;
-    new_pods_are_isolated_from_the_first_packet(&scene)?;
-    drop(scene);
-    assert_eq!(cluster.stop(), Vec::<String>::new());
-    Ok(())
+mod slow {
+    use super::*;
+
+    mod alone {
+        use super::*;
+
+        #[test]
+        fn policies_hold_for_open_connections_restarts_and_new_pods() -> Result<()> {
+            let cluster = TestCluster::start_nodes(2)?;
+            let mut scene = Scene::start(&cluster)?;
+            scene.add_client(1, ["default", "near"], "client", KEPT)?;
+            scene.add_client(2, ["default", "far"], "client", KEPT)?;
+            scene.add_client(1, ["default", "stranger"], "none", NEW)?;
+            scene.add_client(2, [OTHER, "guest"], "client", NEW)?;
+            scene.expect("everything to be open without a policy", &[ALL, ALL, ALL, ALL])?;
+            let clients = json!({"from": [{"podSelector": labelled("role", "client")}]});
+            scene.ingress(&json!([clients]))?;
+            scene.expect("other clients to be refused", &[ALL, ALL, NONE, NONE])?;
+            restart_of_the_agent_interrupts_and_opens_nothing(&scene, &clients)?;
+            scene.ingress(&json!([]))?;
+            scene.expect("open connections to be cut", &[NONE, NONE, NONE, NONE])?;
+            scene.delete("web")?;
+            scene.expect("everything to be open after the policy", &[ALL, ALL, ALL, ALL])?;
+            new_pods_are_isolated_from_the_first_packet(&scene)?;
+            drop(scene);
+            assert_eq!(cluster.stop(), Vec::<String>::new());
+            Ok(())
+        }
+    }
 }
 
 /// Without an agent, the policy stays in force. The next agent applies the change that it missed, which adds the other namespace.

@@ -23,21 +23,25 @@ fn service(cluster: &TestCluster, server: &Server) -> Result<SocketAddr> {
     Ok(SocketAddr::new(service.parse()?, 80))
 }
 
-#[test]
-fn pods_on_different_networks_are_reached_through_the_tunnel() -> Result<()> {
-    let cluster = TestCluster::start_nodes_on_networks(2, 2)?;
-    let (a, b) = (cluster.node(1)?.ip.octets(), cluster.node(2)?.ip.octets());
-    assert_ne!(a[..3], b[..3], "the nodes are on one network");
-    let servers = [Server::start(&cluster, 1, |_| ())?, Server::start(&cluster, 2, |_| ())?];
-    for (from, to) in [(&servers[0], &servers[1]), (&servers[1], &servers[0])] {
-        pod_reaches_other_network(&cluster, from, to)
-            .with_context(|| format!("from node {} to node {}", from.node, to.node))?;
+mod smoke {
+    use super::*;
+
+    #[test]
+    fn pods_on_different_networks_are_reached_through_the_tunnel() -> Result<()> {
+        let cluster = TestCluster::start_nodes_on_networks(2, 2)?;
+        let (a, b) = (cluster.node(1)?.ip.octets(), cluster.node(2)?.ip.octets());
+        assert_ne!(a[..3], b[..3], "the nodes are on one network");
+        let servers = [Server::start(&cluster, 1, |_| ())?, Server::start(&cluster, 2, |_| ())?];
+        for (from, to) in [(&servers[0], &servers[1]), (&servers[1], &servers[0])] {
+            pod_reaches_other_network(&cluster, from, to)
+                .with_context(|| format!("from node {} to node {}", from.node, to.node))?;
+        }
+        external_client_uses_node_port(&cluster, &servers[1])?;
+        api_server_reaches_pod(&cluster, &servers[1])?;
+        tunnel_works_without_agents(&cluster, &servers)?;
+        assert_eq!(cluster.stop_and_find_leaks(), Vec::<String>::new());
+        Ok(())
     }
-    external_client_uses_node_port(&cluster, &servers[1])?;
-    api_server_reaches_pod(&cluster, &servers[1])?;
-    tunnel_works_without_agents(&cluster, &servers)?;
-    assert_eq!(cluster.stop_and_find_leaks(), Vec::<String>::new());
-    Ok(())
 }
 
 fn pod_reaches_other_network(cluster: &TestCluster, from: &Server, to: &Server) -> Result<()> {

@@ -99,26 +99,32 @@ fn pid_capacity() -> Result<u64> {
     Ok(number("/proc/sys/kernel/pid_max", 0)?.min(number("/proc/sys/kernel/threads-max", 0)?))
 }
 
-#[test]
-fn node_recovers_by_evicting_only_the_pod_that_caused_a_shortage() -> Result<()> {
-    let mut cluster = TestCluster::start_nodes(1)?;
-    let class = json!({"metadata": {"name": "important"}, "value": 100});
-    cluster.create("/apis/scheduling.k8s.io/v1/priorityclasses", &class)?;
-    cluster.kill("skep-agent")?;
-    let data = cluster.config.agent_data(cluster.node(1)?);
-    mount(Some("tmpfs"), &data, Some("tmpfs"), MsFlags::empty(), Some(FILE_SYSTEM))?;
-    recover_from(&mut cluster, &MEMORY)?;
-    if is_long() {
-        for shortage in [DISK, INODES, PIDS] {
-            cluster.kill("skep-agent")?;
-            recover_from(&mut cluster, &shortage).context(shortage.resource)?;
+mod slow {
+    use super::*;
+
+    #[test]
+    fn node_recovers_by_evicting_only_the_pod_that_caused_a_shortage() -> Result<()> {
+        let mut cluster = TestCluster::start_nodes(1)?;
+        let class = json!({"metadata": {"name": "important"}, "value": 100});
+        cluster.create("/apis/scheduling.k8s.io/v1/priorityclasses", &class)?;
+        cluster.kill("skep-agent")?;
+        let data = cluster.config.agent_data(cluster.node(1)?);
+        mount(Some("tmpfs"), &data, Some("tmpfs"), MsFlags::empty(), Some(FILE_SYSTEM))?;
+        recover_from(&mut cluster, &MEMORY)?;
+        if is_long() {
+            for shortage in [DISK, INODES, PIDS] {
+                cluster.kill("skep-agent")?;
+                recover_from(&mut cluster, &shortage).context(shortage.resource)?;
+            }
+            let pods =
+                cluster.config.cgroup(cluster.node(1)?).context("no cgroup")?.join("kubepods/pids.max");
+            let limit =
+                kernel::cgroup_roots().iter().find_map(|root| fs::read_to_string(root.join(&pods)).ok());
+            assert_eq!(limit, Some(format!("{}\n", pid_capacity()? - RESERVED_PIDS)));
         }
-        let pods = cluster.config.cgroup(cluster.node(1)?).context("no cgroup")?.join("kubepods/pids.max");
-        let limit = kernel::cgroup_roots().iter().find_map(|root| fs::read_to_string(root.join(&pods)).ok());
-        assert_eq!(limit, Some(format!("{}\n", pid_capacity()? - RESERVED_PIDS)));
+        assert_eq!(cluster.stop(), Vec::<String>::new());
+        Ok(())
     }
-    assert_eq!(cluster.stop(), Vec::<String>::new());
-    Ok(())
 }
 
 /// A pod that uses so many units of a resource.

@@ -115,10 +115,14 @@ fn rotate(cluster: &mut TestCluster) -> Result<()> {
     })
 }
 
-#[test]
-fn no_request_fails_while_all_keys_are_rotated() -> Result<()> {
-    let mut cluster = TestCluster::start_servers(3)?;
-    rotate(&mut cluster).with_context(|| cluster.logs())?;
-    assert_eq!(cluster.stop(), Vec::<String>::new());
-    Ok(())
+mod slow {
+    use super::*;
+
+    #[test]
+    fn no_request_fails_while_all_keys_are_rotated() -> Result<()> {
+        let mut cluster = TestCluster::start_servers(3)?;
+        rotate(&mut cluster).with_context(|| cluster.logs())?;
+        assert_eq!(cluster.stop(), Vec::<String>::new());
+        Ok(())
+    }
 }

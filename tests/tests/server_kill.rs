@@ -33,57 +33,68 @@ fn write(api: &Api, writer: usize, stop: &AtomicBool) -> Vec<String> {
     acknowledged
 }
 
-#[test]
-fn acknowledged_writes_survive_kills_of_the_server() -> Result<()> {
-    let cluster = TestCluster::start_nodes(1)?;
-    let service = cluster.serve("web", 2)?;
-    let containers = |cluster: &TestCluster| -> Result<BTreeSet<String>> {
-        let pods = cluster.pods_of("web")?;
-        Ok(pods.iter().map(|pod| pod["status"]["containerStatuses"][0]["containerID"].to_string()).collect())
-    };
-    let before = containers(&cluster)?;
-    let rounds = skep_tests::sample(KILLS);
-    let stop = Arc::new(AtomicBool::new(false));
-    let writers: Vec<_> = (0..WRITERS)
-        .map(|writer| {
-            let (api, stop) = (cluster.api.clone(), Arc::clone(&stop));
-            thread::spawn(move || write(&api, writer, &stop))
-        })
-        .collect();
-    let kills = || -> Result<()> {
-        for round in 0..rounds {
-            // Different delays, so that the server is killed at different stages of a write.
-            thread::sleep(Duration::from_millis(120 + 37 * round as u64 % 400));
-            cluster.kill("skep-server")?;
-            let outcome = cluster.load_from_host(&[&service, "--requests", "20"])?;
-            anyhow::ensure!(outcome.failed == 0, "without a server: {outcome:?}");
-            cluster.start_server()?;
+mod slow {
+    use super::*;
+
+    #[test]
+    fn acknowledged_writes_survive_kills_of_the_server() -> Result<()> {
+        let cluster = TestCluster::start_nodes(1)?;
+        let service = cluster.serve("web", 2)?;
+        let containers = |cluster: &TestCluster| -> Result<BTreeSet<String>> {
+            let pods = cluster.pods_of("web")?;
+            Ok(pods
+                .iter()
+                .map(|pod| pod["status"]["containerStatuses"][0]["containerID"].to_string())
+                .collect())
+        };
+        let before = containers(&cluster)?;
+        let rounds = skep_tests::sample(KILLS);
+        let stop = Arc::new(AtomicBool::new(false));
+        let writers: Vec<_> = (0..WRITERS)
+            .map(|writer| {
+                let (api, stop) = (cluster.api.clone(), Arc::clone(&stop));
+                thread::spawn(move || write(&api, writer, &stop))
+            })
+            .collect();
+        let kills = || -> Result<()> {
+            for round in 0..rounds {
+                // Different delays, so that the server is killed at different stages of a write.
+                thread::sleep(Duration::from_millis(120 + 37 * round as u64 % 400));
+                cluster.kill("skep-server")?;
+                let outcome = cluster.load_from_host(&[&service, "--requests", "20"])?;
+                anyhow::ensure!(outcome.failed == 0, "without a server: {outcome:?}");
+                cluster.start_server()?;
+            }
+            Ok(())
+        };
+        let killed = kills();
+        stop.store(true, Ordering::Relaxed);
+        let mut acknowledged = BTreeSet::new();
+        for writer in writers {
+            acknowledged.extend(writer.join().ok().context("a writer panicked")?);
         }
+        killed?;
+        assert!(
+            acknowledged.len() > rounds * WRITERS,
+            "only {} writes were acknowledged",
+            acknowledged.len()
+        );
+        let stored: BTreeSet<String> = cluster
+            .api
+            .list("/api/v1/namespaces/default/configmaps")?
+            .iter()
+            .filter_map(|object| object["metadata"]["name"].as_str().map(str::to_owned))
+            .collect();
+        let lost: Vec<&String> = acknowledged.difference(&stored).collect();
+        assert!(
+            lost.is_empty(),
+            "{} of {} acknowledged writes are lost: {lost:?}",
+            lost.len(),
+            acknowledged.len()
+        );
+        assert_eq!(containers(&cluster)?, before, "a container was replaced");
+        let outcome = cluster.load_from_host(&[&service, "--requests", "100"])?;
+        assert_eq!(outcome.failed, 0, "{outcome:?}");
         Ok(())
-    };
-    let killed = kills();
-    stop.store(true, Ordering::Relaxed);
-    let mut acknowledged = BTreeSet::new();
-    for writer in writers {
-        acknowledged.extend(writer.join().ok().context("a writer panicked")?);
     }
-    killed?;
-    assert!(acknowledged.len() > rounds * WRITERS, "only {} writes were acknowledged", acknowledged.len());
-    let stored: BTreeSet<String> = cluster
-        .api
-        .list("/api/v1/namespaces/default/configmaps")?
-        .iter()
-        .filter_map(|object| object["metadata"]["name"].as_str().map(str::to_owned))
-        .collect();
-    let lost: Vec<&String> = acknowledged.difference(&stored).collect();
-    assert!(
-        lost.is_empty(),
-        "{} of {} acknowledged writes are lost: {lost:?}",
-        lost.len(),
-        acknowledged.len()
-    );
-    assert_eq!(containers(&cluster)?, before, "a container was replaced");
-    let outcome = cluster.load_from_host(&[&service, "--requests", "100"])?;
-    assert_eq!(outcome.failed, 0, "{outcome:?}");
-    Ok(())
 }

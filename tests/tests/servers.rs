@@ -21,15 +21,19 @@ const PODS: &str = "/api/v1/namespaces/default/pods";
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
-#[test]
-fn writes_watches_and_rollouts_survive_the_loss_of_servers() -> Result<()> {
-    let cluster = TestCluster::start_servers(3)?;
-    let service = cluster.serve(ROLLED, REPLICAS)?;
-    let mut servers = Servers::start(&cluster)?;
-    let result = lose_servers(&cluster, &mut servers, &service);
-    servers.end(result).with_context(|| cluster.logs())?;
-    assert_eq!(cluster.stop_and_find_leaks(), Vec::<String>::new());
-    Ok(())
+mod slow {
+    use super::*;
+
+    #[test]
+    fn writes_watches_and_rollouts_survive_the_loss_of_servers() -> Result<()> {
+        let cluster = TestCluster::start_servers(3)?;
+        let service = cluster.serve(ROLLED, REPLICAS)?;
+        let mut servers = Servers::start(&cluster)?;
+        let result = lose_servers(&cluster, &mut servers, &service);
+        servers.end(result).with_context(|| cluster.logs())?;
+        assert_eq!(cluster.stop_and_find_leaks(), Vec::<String>::new());
+        Ok(())
+    }
 }
 
 fn lose_servers(cluster: &TestCluster, servers: &mut Servers<'_>, service: &str) -> Result<()> {

@@ -47,15 +47,19 @@ fn expect_all(outcome: &Outcome, requests: u64, client: &str) {
     assert_eq!((outcome.responses(), outcome.failed), (requests, 0), "{client}: {outcome:?}");
 }
 
-#[test]
-fn cluster_ip_leads_to_ready_pods_without_netfilter_rules() -> Result<()> {
-    let before = netfilter()?;
-    let cluster = TestCluster::start()?;
-    let service = cluster.serve("web", 3)?;
-    all_pods_are_reached(&cluster, &service)?;
-    assert_eq!(netfilter()?, before);
-    traffic_is_counted(&cluster)?;
-    pods_that_are_not_ready_get_no_new_connections(&cluster, &service)
+mod host {
+    use super::*;
+
+    #[test]
+    fn cluster_ip_leads_to_ready_pods_without_netfilter_rules() -> Result<()> {
+        let before = netfilter()?;
+        let cluster = TestCluster::start()?;
+        let service = cluster.serve("web", 3)?;
+        all_pods_are_reached(&cluster, &service)?;
+        assert_eq!(netfilter()?, before);
+        traffic_is_counted(&cluster)?;
+        pods_that_are_not_ready_get_no_new_connections(&cluster, &service)
+    }
 }
 
 fn all_pods_are_reached(cluster: &TestCluster, service: &str) -> Result<()> {
@@ -202,66 +206,72 @@ fn update(cluster: &TestCluster) -> Result<()> {
     })
 }
 
-#[test]
-fn load_balancers_at_node_addresses_take_no_port_of_others() -> Result<()> {
-    const SERVICES: &str = "/api/v1/namespaces/default/services";
-    let cluster = TestCluster::start_nodes(2)?;
-    let outside = lan::external_client(&cluster.config)?;
-    cluster.create("/apis/apps/v1/namespaces/default/deployments", &objects::deployment("web", 2))?;
-    let create = |name: &str, port: u16| {
-        let mut service = objects::service(name);
-        service["spec"]["type"] = "LoadBalancer".into();
-        service["spec"]["selector"] = json!({"app": "web"});
-        service["spec"]["ports"] = json!([{"port": port, "targetPort": 8080}]);
-        cluster.create(SERVICES, &service).map(drop)
-    };
-    let addresses = |name: &str| -> Vec<String> {
-        let service = cluster.api.get(&format!("{SERVICES}/{name}")).and_then(|response| response.success());
-        let service = service.unwrap_or_default();
-        let ingress = service["status"]["loadBalancer"]["ingress"].as_array().map(Vec::as_slice);
-        let ips = ingress.unwrap_or_default().iter().filter_map(|entry| entry["ip"].as_str());
-        ips.map(str::to_owned).collect()
-    };
-    // Only a cluster that assigns the addresses of nodes needs to know their ports.
-    let reporting = || -> Result<usize> {
-        let nodes = cluster.api.list("/api/v1/nodes")?;
-        Ok(nodes.iter().filter(|node| load_balancer::read_ports(node).is_some()).count())
-    };
-    create("web", 80)?;
-    cluster.wait_endpoints("web", 2)?;
-    assert_eq!(reporting()?, 0);
-    cluster.restart_server_with(&[OsStr::new("--load-balancer=nodes")])?;
-    cluster.wait("the addresses of both nodes", || addresses("web").len() == 2)?;
-    for address in addresses("web") {
-        let ask = || -> Result<Outcome> {
-            let mut client = command("nsenter");
-            client.arg(format!("--net={}", outside.display())).arg(cluster.demo_program());
-            let output = client.args(["load", &format!("{address}:80"), "--requests", "30"]).output()?;
-            Ok(serde_json::from_slice(&output.stdout)?)
+mod slow {
+    use super::*;
+
+    #[test]
+    fn load_balancers_at_node_addresses_take_no_port_of_others() -> Result<()> {
+        const SERVICES: &str = "/api/v1/namespaces/default/services";
+        let cluster = TestCluster::start_nodes(2)?;
+        let outside = lan::external_client(&cluster.config)?;
+        cluster.create("/apis/apps/v1/namespaces/default/deployments", &objects::deployment("web", 2))?;
+        let create = |name: &str, port: u16| {
+            let mut service = objects::service(name);
+            service["spec"]["type"] = "LoadBalancer".into();
+            service["spec"]["selector"] = json!({"app": "web"});
+            service["spec"]["ports"] = json!([{"port": port, "targetPort": 8080}]);
+            cluster.create(SERVICES, &service).map(drop)
         };
-        cluster.wait(&format!("the Service at {address}"), || {
-            ask().is_ok_and(|outcome| outcome.failed == 0 && outcome.responses() == 30)
-        })?;
-    }
+        let addresses = |name: &str| -> Vec<String> {
+            let service =
+                cluster.api.get(&format!("{SERVICES}/{name}")).and_then(|response| response.success());
+            let service = service.unwrap_or_default();
+            let ingress = service["status"]["loadBalancer"]["ingress"].as_array().map(Vec::as_slice);
+            let ips = ingress.unwrap_or_default().iter().filter_map(|entry| entry["ip"].as_str());
+            ips.map(str::to_owned).collect()
+        };
+        // Only a cluster that assigns the addresses of nodes needs to know their ports.
+        let reporting = || -> Result<usize> {
+            let nodes = cluster.api.list("/api/v1/nodes")?;
+            Ok(nodes.iter().filter(|node| load_balancer::read_ports(node).is_some()).count())
+        };
+        create("web", 80)?;
+        cluster.wait_endpoints("web", 2)?;
+        assert_eq!(reporting()?, 0);
+        cluster.restart_server_with(&[OsStr::new("--load-balancer=nodes")])?;
+        cluster.wait("the addresses of both nodes", || addresses("web").len() == 2)?;
+        for address in addresses("web") {
+            let ask = || -> Result<Outcome> {
+                let mut client = command("nsenter");
+                client.arg(format!("--net={}", outside.display())).arg(cluster.demo_program());
+                let output = client.args(["load", &format!("{address}:80"), "--requests", "30"]).output()?;
+                Ok(serde_json::from_slice(&output.stdout)?)
+            };
+            cluster.wait(&format!("the Service at {address}"), || {
+                ask().is_ok_and(|outcome| outcome.failed == 0 && outcome.responses() == 30)
+            })?;
+        }
 
-    // One port belongs to the first Service, the other one to the DNS servers of the nodes.
-    let names = cluster.config.dns_port;
-    let used = format!("uses the port {names}/TCP");
-    for (name, port, reason) in
-        [("second", 80, "belongs to the Service default/web"), ("names", names, used.as_str())]
-    {
-        create(name, port)?;
-        let explains = |event: &Value| event["message"].as_str().is_some_and(|text| text.contains(reason));
-        cluster.wait(&format!("an event about {name}"), || {
-            let events = cluster.api.list("/api/v1/namespaces/default/events");
-            events.is_ok_and(|events| events.iter().any(explains))
-        })?;
-        assert_eq!(addresses(name), Vec::<String>::new());
-    }
-    assert_eq!(addresses("web").len(), 2);
+        // One port belongs to the first Service, the other one to the DNS servers of the nodes.
+        let names = cluster.config.dns_port;
+        let used = format!("uses the port {names}/TCP");
+        for (name, port, reason) in
+            [("second", 80, "belongs to the Service default/web"), ("names", names, used.as_str())]
+        {
+            create(name, port)?;
+            let explains =
+                |event: &Value| event["message"].as_str().is_some_and(|text| text.contains(reason));
+            cluster.wait(&format!("an event about {name}"), || {
+                let events = cluster.api.list("/api/v1/namespaces/default/events");
+                events.is_ok_and(|events| events.iter().any(explains))
+            })?;
+            assert_eq!(addresses(name), Vec::<String>::new());
+        }
+        assert_eq!(addresses("web").len(), 2);
 
-    cluster.restart_server_with(&[])?;
-    cluster.wait("the end of load balancer addresses", || {
-        addresses("web").is_empty() && reporting().is_ok_and(|nodes| nodes == 0)
-    })
+        cluster.restart_server_with(&[])?;
+        cluster.wait("the end of load balancer addresses", || {
+            addresses("web").is_empty() && reporting().is_ok_and(|nodes| nodes == 0)
+        })
+    }
 }

@@ -7,12 +7,16 @@ use skep_testing::{run, wait};
 use skep_tests::soak::Soak;
 use xtask::gate::soak::MINUTES;
 
-#[test]
-fn a_cluster_recovers_by_itself_and_loses_no_write() -> Result<()> {
-    let (minutes, recovery) = match std::env::var(MINUTES) {
-        Ok(minutes) => (minutes.parse::<u64>()?, Duration::from_secs(60)),
-        // Beside other tests, a time says nothing.
-        Err(_) => (3, 2 * wait::LIMIT),
-    };
-    Soak { seed: run::seed().unwrap_or(1), duration: Duration::from_secs(60 * minutes), recovery }.run()
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_cluster_recovers_by_itself_and_loses_no_write() -> Result<()> {
+        let (minutes, recovery) = match std::env::var(MINUTES) {
+            Ok(minutes) => (minutes.parse::<u64>()?, Duration::from_secs(60)),
+            // Beside other tests, a time says nothing.
+            Err(_) => (if run::is_long() { 3 } else { 1 }, 2 * wait::LIMIT),
+        };
+        Soak { seed: run::seed().unwrap_or(1), duration: Duration::from_secs(60 * minutes), recovery }.run()
+    }
 }

@@ -39,15 +39,6 @@ fn port(number: u32) -> u32 {
     31_000 + std::process::id() % 400 * 4 + number
 }
 
-#[test]
-fn pods_run_without_a_server() -> Result<()> {
-    let cluster = TestCluster::start_nodes(1)?;
-    static_pod_follows_its_manifest(&cluster)?;
-    containers_are_started_and_restarted_without_a_server(&cluster)?;
-    assert_eq!(cluster.stop(), Vec::<String>::new());
-    Ok(())
-}
-
 fn static_pod_follows_its_manifest(cluster: &TestCluster) -> Result<()> {
     let dir = manifests(cluster)?;
     let name = format!("web-{}", cluster.node(1)?.name);
@@ -122,33 +113,46 @@ fn containers_are_started_and_restarted_without_a_server(cluster: &TestCluster) 
     cluster.wait("the end of the pod", || process(port(0)).is_none())
 }
 
-#[test]
-fn pods_of_another_agent_are_left_alone() -> Result<()> {
-    let cluster = TestCluster::start_nodes(1)?;
-    let start = |name: &str, port: u32| {
-        let mut pod = server(name, port);
-        pod["spec"]["automountServiceAccountToken"] = json!(false);
-        cluster.create(PODS, &pod)?;
-        cluster.wait_pod_ready(name)
-    };
-    start("own", port(2))?;
-    let foreign = start("foreign", port(3))?;
-    let container = process(port(3)).context("the foreign pod has no process")?;
+mod slow {
+    use super::*;
 
-    // Another agent's pod is unknown to this API server, and has no directory among this agent's.
-    cluster.kill("skep-agent")?;
-    for name in ["own", "foreign"] {
-        cluster.api.delete(&format!("{PODS}/{name}?gracePeriodSeconds=0"))?.success()?;
+    #[test]
+    fn pods_run_without_a_server() -> Result<()> {
+        let cluster = TestCluster::start_nodes(1)?;
+        static_pod_follows_its_manifest(&cluster)?;
+        containers_are_started_and_restarted_without_a_server(&cluster)?;
+        assert_eq!(cluster.stop(), Vec::<String>::new());
+        Ok(())
     }
-    let node = cluster.node(1)?;
-    let uid = foreign["metadata"]["uid"].as_str().context("no uid")?;
-    fs::remove_dir_all(cluster.config.agent_data(node).join("pods").join(uid))?;
-    cluster.start_agent()?;
 
-    cluster.wait("the end of the agent's own pod", || process(port(2)).is_none())?;
-    cluster.wait("a warning about the foreign pod", || cluster.logs().contains("leaving a pod alone"))?;
-    start("later", port(2))?;
-    assert_eq!(process(port(3)), Some(container));
-    assert_eq!(cluster.stop(), Vec::<String>::new());
-    Ok(())
+    #[test]
+    fn pods_of_another_agent_are_left_alone() -> Result<()> {
+        let cluster = TestCluster::start_nodes(1)?;
+        let start = |name: &str, port: u32| {
+            let mut pod = server(name, port);
+            pod["spec"]["automountServiceAccountToken"] = json!(false);
+            cluster.create(PODS, &pod)?;
+            cluster.wait_pod_ready(name)
+        };
+        start("own", port(2))?;
+        let foreign = start("foreign", port(3))?;
+        let container = process(port(3)).context("the foreign pod has no process")?;
+
+        // Another agent's pod is unknown to this API server, and has no directory among this agent's.
+        cluster.kill("skep-agent")?;
+        for name in ["own", "foreign"] {
+            cluster.api.delete(&format!("{PODS}/{name}?gracePeriodSeconds=0"))?.success()?;
+        }
+        let node = cluster.node(1)?;
+        let uid = foreign["metadata"]["uid"].as_str().context("no uid")?;
+        fs::remove_dir_all(cluster.config.agent_data(node).join("pods").join(uid))?;
+        cluster.start_agent()?;
+
+        cluster.wait("the end of the agent's own pod", || process(port(2)).is_none())?;
+        cluster.wait("a warning about the foreign pod", || cluster.logs().contains("leaving a pod alone"))?;
+        start("later", port(2))?;
+        assert_eq!(process(port(3)), Some(container));
+        assert_eq!(cluster.stop(), Vec::<String>::new());
+        Ok(())
+    }
 }

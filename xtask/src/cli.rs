@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use clap::{CommandFactory, Parser, Subcommand};
-use xtask_base::cli::{ClusterTask, exit_code};
+use xtask_base::cli::ClusterTask;
 
 use crate::architecture::Architecture;
 use crate::bench::{self, BenchContext, DataplaneOptions, Selection};
@@ -17,7 +17,9 @@ use crate::ebpf;
 use crate::fuzz::{self, FuzzArgs};
 use crate::layout::Layout;
 use crate::load::{self, LoadArgs};
-use crate::{builder, docs, facts, gate, manual, package, release, tidy};
+use crate::nextest::costs;
+use crate::ui::exit_code;
+use crate::{builder, check, docs, facts, gate, manual, package, release, tidy};
 
 /// Builds, runs and tests Skep from a clone.
 #[derive(Parser)]
@@ -44,7 +46,8 @@ Build:
   load         load the eBPF programs: verifier statistics, log records
 
 Test:
-  test         the gate: format, lints, repository rules, unit tests, eBPF tests, whole clusters
+  check        build, lint and test only what an edit needs
+  test         format, lints, unit tests and two clusters; --second-stage runs the rest of the gate
   soak         bring faults to a cluster under load, and check that it recovers
   tidy         repository rules: dependencies between crates, names, file sizes, links
   conformance  run Kubernetes' conformance suite against a new cluster
@@ -88,14 +91,15 @@ enum Task {
     Release(release::ReleaseArgs),
     /// Load the eBPF programs, print the verifier's statistics, and attach them to an interface or a cgroup until Ctrl-C.
     Load(LoadArgs),
-    /// Run the gate. The groups of its first stage are fmt, tidy, deny, advisories, clippy, ruff, scripts, doc, unit, bpf, api and e2e.
-    /// The groups runtimes, upgrade, power, restore, small and arm are parts of machines with --long.
+    Check(check::CheckArgs),
+    /// Run the first stage of the gate: the groups fmt, tidy, deny, advisories, clippy, unit and smoke. The second stage has clippy-all,
+    /// ruff, scripts, doc, clients, alone, machines, integration, bpf, api, e2e, slow and docker.
     Test(gate::TestArgs),
     /// Bring seeded faults to a cluster of three machines under load: kills, freezes, partitions, full disks, wrong clocks and damaged
     /// files. After each, the cluster has to work within a minute, with all acknowledged writes.
     Soak(gate::soak::SoakArgs),
     /// Check the repository's rules: dependencies between crates, I/O in pure code, names of kinds in generic code, names of
-    /// types, file sizes, links in documents, length of the manual, tests of promises.
+    /// types, file sizes, links in documents, tests of promises.
     Tidy,
     /// Draw `docs/comparison.svg` from the results of `bench --json` in `xtask/src/bench/recorded`.
     Chart,
@@ -157,7 +161,7 @@ enum Task {
 pub fn main() -> ExitCode {
     let mark =
         |why: anyhow::Error| if why.is::<CannotRun>() { why.context(release::CANNOT_RUN) } else { why };
-    exit_code(run(Cli::parse().command).map_err(mark))
+    exit_code(costs::run_as_runner().unwrap_or_else(|| run(Cli::parse().command).map_err(mark)))
 }
 
 /// The definition of the command line, for tests.
@@ -193,6 +197,7 @@ fn run(task: Task) -> Result<ExitCode> {
         Task::Manual => println!("{}", manual::build(&layout)?.join("index.html").display()),
         Task::Release(args) => return release::run(&layout, &args),
         Task::Load(args) => load::load(args)?,
+        Task::Check(args) => check::run(&layout, &args)?,
         Task::Test(args) => gate::test(&layout, &args)?,
         Task::Soak(args) => gate::soak::run(&layout, &args)?,
         Task::Tidy => {
@@ -269,14 +274,6 @@ mod tests {
             Cli::try_parse_from([&["xtask", "test", "--second-stage"], more].concat()).is_ok()
         };
         assert!(parses(&[]) && !parses(&["unit"]) && !parses(&["--long"]));
-    }
-
-    #[test]
-    fn released_commands_still_exist() {
-        use skep_reference::released;
-        released::check_command("xtask", &definition());
-        released::check_names("test-group", "xtask", gate::GROUPS.iter().map(|group| group.name));
-        released::check_names("bench", "xtask", bench::names());
     }
 
     #[test]

@@ -30,6 +30,7 @@ pub mod webhooks;
 
 pub use xtask_base::{api, cluster, oci, pebble};
 pub use xtask_tools::{
-    apt, architecture, at_end, builder, cannot_run, conda, ebpf, file, helm, json, kernel, kubectl, layout,
-    prefixes, prereq, proc, python, repository, routers, run, tools, ui,
+    apt, architecture, at_end, builder, cache, cannot_run, check, conda, ebpf, file, helm, json, kernel,
+    kubectl, layout, lints, nextest, prefixes, prereq, proc, python, repository, routers, run, tools, ui,
+    workspace,
 };

@@ -96,23 +96,27 @@ fn unchanged_violations_are_ratcheted() {
     assert!(verdict.errors.is_empty() && verdict.warnings.len() == 1, "{verdict:?}");
 }
 
-#[test]
-fn rules_end_at_the_cost_budget() {
-    let text = |count: usize| json!({"f": vec![3; count]});
-    let schema = |rules: usize| {
-        let rule = json!({"rule": "self.all(x, self.all(y, x == y))"});
-        let list = json!({"type": "array", "items": {"type": "integer"}});
-        let mut schema = field(list);
-        schema["properties"]["f"]["x-kubernetes-validations"] = json!(vec![rule; rules]);
-        schema
-    };
-    let found = errors(schema(1), text(725), None);
-    assert_eq!(found.len(), 1);
-    assert!(found[0].contains("'operation cancelled: actual cost limit exceeded': no further validation rules will be run due to call cost exceeds limit for rule: self.all"), "{found:?}");
-    // Each rule is within its limit, but not all together.
-    let found = errors(schema(40), text(300), None);
-    assert_eq!(found.len(), 1, "{found:?}");
-    assert!(found[0].contains("validation failed due to running out of cost budget"), "{found:?}");
+mod slow {
+    use super::*;
+
+    #[test]
+    fn rules_end_at_the_cost_budget() {
+        let text = |count: usize| json!({"f": vec![3; count]});
+        let schema = |rules: usize| {
+            let rule = json!({"rule": "self.all(x, self.all(y, x == y))"});
+            let list = json!({"type": "array", "items": {"type": "integer"}});
+            let mut schema = field(list);
+            schema["properties"]["f"]["x-kubernetes-validations"] = json!(vec![rule; rules]);
+            schema
+        };
+        let found = errors(schema(1), text(725), None);
+        assert_eq!(found.len(), 1);
+        assert!(found[0].contains("'operation cancelled: actual cost limit exceeded': no further validation rules will be run due to call cost exceeds limit for rule: self.all"), "{found:?}");
+        // Each rule is within its limit, but not all together.
+        let found = errors(schema(40), text(300), None);
+        assert_eq!(found.len(), 1, "{found:?}");
+        assert!(found[0].contains("validation failed due to running out of cost budget"), "{found:?}");
+    }
 }
 
 fn definition(schema: &Value) -> Vec<String> {

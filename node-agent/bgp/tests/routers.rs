@@ -169,42 +169,50 @@ fn bird_keeps_routes_over_a_restart() {
 }
 
 #[test]
-fn bird_keeps_internal_routes_over_a_restart() {
-    internal_over_ipv6(Software::Bird);
-}
-
-#[test]
-fn frr_keeps_routes_over_a_restart() {
-    external_over_ipv4(Software::Frr);
-    internal_over_ipv6(Software::Frr);
-}
-
-#[test]
-fn routes_of_a_silent_node_end_with_the_hold_time() {
-    for software in [Software::Bird, Software::Frr] {
-        let neighbor = Neighbor { address: NODE4.into(), asn: OWN_AS, password: None };
-        let Some(network) = Network::new(software, &[neighbor]) else { return };
-        let _inside = network.runtime.enter();
-        let mut speaker = Speaker::new(NODE, false);
-        let peer = Peer { hold_time: 3, ..peer("192.0.2.1", OWN_AS, None) };
-        speaker.announce(vec![announcement(&peer, &PREFIXES)]);
-        wait_for_routes(&network.router, &PREFIXES, true);
-        // As without power. The restart time is longer than the test waits.
-        assert!(
-            Command::new("ip").args(["route", "add", "blackhole", "192.0.2.1"]).status().unwrap().success()
-        );
-        wait_for_routes(&network.router, &PREFIXES, false);
-    }
-}
-
-#[test]
 fn failures_with_bird_are_named() {
     failures_are_named(Software::Bird);
 }
 
-#[test]
-fn failures_with_frr_are_named() {
-    failures_are_named(Software::Frr);
+mod slow {
+    use super::*;
+
+    #[test]
+    fn bird_keeps_internal_routes_over_a_restart() {
+        internal_over_ipv6(Software::Bird);
+    }
+
+    #[test]
+    fn frr_keeps_routes_over_a_restart() {
+        external_over_ipv4(Software::Frr);
+        internal_over_ipv6(Software::Frr);
+    }
+
+    #[test]
+    fn routes_of_a_silent_node_end_with_the_hold_time() {
+        for software in [Software::Bird, Software::Frr] {
+            let neighbor = Neighbor { address: NODE4.into(), asn: OWN_AS, password: None };
+            let Some(network) = Network::new(software, &[neighbor]) else { return };
+            let _inside = network.runtime.enter();
+            let mut speaker = Speaker::new(NODE, false);
+            let peer = Peer { hold_time: 3, ..peer("192.0.2.1", OWN_AS, None) };
+            speaker.announce(vec![announcement(&peer, &PREFIXES)]);
+            wait_for_routes(&network.router, &PREFIXES, true);
+            // As without power. The restart time is longer than the test waits.
+            assert!(
+                Command::new("ip")
+                    .args(["route", "add", "blackhole", "192.0.2.1"])
+                    .status()
+                    .unwrap()
+                    .success()
+            );
+            wait_for_routes(&network.router, &PREFIXES, false);
+        }
+    }
+
+    #[test]
+    fn failures_with_frr_are_named() {
+        failures_are_named(Software::Frr);
+    }
 }
 
 #[test]

@@ -31,41 +31,48 @@ fn create(cluster: &TestCluster, namespace: &str, name: &str) -> Result<()> {
     Ok(())
 }
 
-#[test]
-fn kind_of_an_aggregated_server_is_used_like_a_built_in_one() -> Result<()> {
-    let cluster = TestCluster::start_nodes(1)?;
-    let reader = "--role=extension-apiserver-authentication-reader";
-    let account = "--serviceaccount=default:library";
-    cluster.kubectl(&["create", "rolebinding", "library", "--namespace=kube-system", reader, account])?;
-    let program = Path::new(env!("CARGO_BIN_EXE_skep-library"));
-    cluster.deploy("library", program, "apiservices.apiregistration.k8s.io")?;
-    wait_available(&cluster, "True")?;
-    cluster.wait("the kind in the list of resources", || {
-        let resources = cluster.kubectl_with(&["api-resources", "--api-group=library.example.com"], "");
-        resources.is_ok_and(|resources| resources.stdout.contains("Book"))
-    })?;
-    cluster.wait("the description of the kind", || {
-        let description = cluster.kubectl_with(&["explain", "book.spec.title"], "");
-        description.is_ok_and(|description| description.stdout.contains("The title on its cover."))
-    })?;
+mod slow {
+    use super::*;
 
-    cluster.kubectl(&["create", "namespace", "reading"])?;
-    create(&cluster, "default", "kept")?;
-    create(&cluster, "reading", "first")?;
-    let first: Value = serde_json::from_str(&cluster.kubectl(&[
-        "get",
-        "book",
-        "first",
-        "--namespace=reading",
-        "--output=json",
-    ])?)?;
-    assert_eq!(first["metadata"]["annotations"]["library.example.com/creator"], "reader");
-    changes_are_watched(&cluster)?;
+    #[test]
+    fn kind_of_an_aggregated_server_is_used_like_a_built_in_one() -> Result<()> {
+        let cluster = TestCluster::start_nodes(1)?;
+        let reader = "--role=extension-apiserver-authentication-reader";
+        let account = "--serviceaccount=default:library";
+        cluster.kubectl(&["create", "rolebinding", "library", "--namespace=kube-system", reader, account])?;
+        let program = Path::new(env!("CARGO_BIN_EXE_skep-library"));
+        cluster.deploy("library", program, "apiservices.apiregistration.k8s.io")?;
+        wait_available(&cluster, "True")?;
+        cluster.wait("the kind in the list of resources", || {
+            let resources = cluster.kubectl_with(&["api-resources", "--api-group=library.example.com"], "");
+            resources.is_ok_and(|resources| resources.stdout.contains("Book"))
+        })?;
+        cluster.wait("the description of the kind", || {
+            let description = cluster.kubectl_with(&["explain", "book.spec.title"], "");
+            description.is_ok_and(|description| description.stdout.contains("The title on its cover."))
+        })?;
 
-    cluster.kubectl(&["delete", "namespace", "reading", "--timeout=60s"])?;
-    assert_eq!(cluster.kubectl(&["get", "books", "-A", "-o", "name"])?, "book.library.example.com/kept\n");
+        cluster.kubectl(&["create", "namespace", "reading"])?;
+        create(&cluster, "default", "kept")?;
+        create(&cluster, "reading", "first")?;
+        let first: Value = serde_json::from_str(&cluster.kubectl(&[
+            "get",
+            "book",
+            "first",
+            "--namespace=reading",
+            "--output=json",
+        ])?)?;
+        assert_eq!(first["metadata"]["annotations"]["library.example.com/creator"], "reader");
+        changes_are_watched(&cluster)?;
 
-    missing_server_affects_no_other(&cluster)
+        cluster.kubectl(&["delete", "namespace", "reading", "--timeout=60s"])?;
+        assert_eq!(
+            cluster.kubectl(&["get", "books", "-A", "-o", "name"])?,
+            "book.library.example.com/kept\n"
+        );
+
+        missing_server_affects_no_other(&cluster)
+    }
 }
 
 fn changes_are_watched(cluster: &TestCluster) -> Result<()> {

@@ -38,57 +38,61 @@ fn get(cluster: &TestCluster, path: &str) -> Option<Value> {
     cluster.api.get(path).ok()?.success().ok()
 }
 
-#[test]
-fn operator_reconciles_and_finalizes_its_objects() -> Result<()> {
-    let cluster = TestCluster::start_control_plane()?;
-    let operator = Operator::start(&cluster)?;
-    cluster.wait("the kind to be served", || get(&cluster, SITES).is_some())?;
-    assert!(cluster.kubectl(&["api-resources", "--api-group", "example.com"])?.contains("sites"));
+mod api {
+    use super::*;
 
-    assert_eq!(cluster.apply(&site("home", "Home"))?, "site.example.com/home created\n");
-    cluster.wait("the page of the site", || get(&cluster, &format!("{MAPS}/home")).is_some())?;
-    let published = |generation: u64| {
-        let site = get(&cluster, &format!("{SITES}/home")).unwrap_or_default();
-        site["status"] == json!({"published": true, "observedGeneration": generation})
-    };
-    cluster.wait("the status of the site", || published(1))?;
-    let page = get(&cluster, &format!("{MAPS}/home")).context("the page")?;
-    assert_eq!(page["data"]["page"], "# Home\none\ntwo\n");
-    let stored = get(&cluster, &format!("{SITES}/home")).context("the site")?;
-    assert_eq!(stored["spec"]["visitors"], 10, "the schema's default");
-    assert_eq!(stored["metadata"]["finalizers"], json!(["example.com/farewell"]));
+    #[test]
+    fn operator_reconciles_and_finalizes_its_objects() -> Result<()> {
+        let cluster = TestCluster::start_control_plane()?;
+        let operator = Operator::start(&cluster)?;
+        cluster.wait("the kind to be served", || get(&cluster, SITES).is_some())?;
+        assert!(cluster.kubectl(&["api-resources", "--api-group", "example.com"])?.contains("sites"));
 
-    // The operator creates a deleted page again, and updates it.
-    cluster.kubectl(&["delete", "configmap", "home"])?;
-    cluster.wait("the page to come back", || get(&cluster, &format!("{MAPS}/home")).is_some())?;
-    cluster.kubectl(&["patch", "site", "home", "--type=merge", "-p", r#"{"spec":{"title":"House"}}"#])?;
-    cluster.wait("the change to be published", || published(2))?;
-    let page = get(&cluster, &format!("{MAPS}/home")).context("the page")?;
-    assert_eq!(page["data"]["page"], "# House\none\ntwo\n");
+        assert_eq!(cluster.apply(&site("home", "Home"))?, "site.example.com/home created\n");
+        cluster.wait("the page of the site", || get(&cluster, &format!("{MAPS}/home")).is_some())?;
+        let published = |generation: u64| {
+            let site = get(&cluster, &format!("{SITES}/home")).unwrap_or_default();
+            site["status"] == json!({"published": true, "observedGeneration": generation})
+        };
+        cluster.wait("the status of the site", || published(1))?;
+        let page = get(&cluster, &format!("{MAPS}/home")).context("the page")?;
+        assert_eq!(page["data"]["page"], "# Home\none\ntwo\n");
+        let stored = get(&cluster, &format!("{SITES}/home")).context("the site")?;
+        assert_eq!(stored["spec"]["visitors"], 10, "the schema's default");
+        assert_eq!(stored["metadata"]["finalizers"], json!(["example.com/farewell"]));
 
-    let table = cluster.kubectl(&["get", "si"])?;
-    let lines: Vec<Vec<&str>> = table.lines().map(|line| line.split_whitespace().collect()).collect();
-    assert_eq!(lines, [vec!["NAME", "TITLE", "PUBLISHED"], vec!["home", "House", "true"]]);
-    assert!(
-        cluster.kubectl(&["explain", "site.spec.visitors"])?.contains("How many visitors it is made for")
-    );
+        // The operator creates a deleted page again, and updates it.
+        cluster.kubectl(&["delete", "configmap", "home"])?;
+        cluster.wait("the page to come back", || get(&cluster, &format!("{MAPS}/home")).is_some())?;
+        cluster.kubectl(&["patch", "site", "home", "--type=merge", "-p", r#"{"spec":{"title":"House"}}"#])?;
+        cluster.wait("the change to be published", || published(2))?;
+        let page = get(&cluster, &format!("{MAPS}/home")).context("the page")?;
+        assert_eq!(page["data"]["page"], "# House\none\ntwo\n");
 
-    invalid_objects_are_rejected(&cluster)?;
+        let table = cluster.kubectl(&["get", "si"])?;
+        let lines: Vec<Vec<&str>> = table.lines().map(|line| line.split_whitespace().collect()).collect();
+        assert_eq!(lines, [vec!["NAME", "TITLE", "PUBLISHED"], vec!["home", "House", "true"]]);
+        assert!(
+            cluster.kubectl(&["explain", "site.spec.visitors"])?.contains("How many visitors it is made for")
+        );
 
-    // When it is deleted, the finalizer runs first, then the page is deleted with its owner.
-    cluster.kubectl(&["delete", "site", "home", "--timeout=60s"])?;
-    let farewells = get(&cluster, &format!("{MAPS}/farewells")).context("the farewell")?;
-    assert_eq!(farewells["data"], json!({"home": "House"}));
-    cluster.wait("the page to be deleted", || {
-        cluster.api.get(&format!("{MAPS}/home")).is_ok_and(|response| response.status == 404)
-    })?;
+        invalid_objects_are_rejected(&cluster)?;
 
-    // Without the operator, objects can be created, and are deleted with the definition if they have no finalizer.
-    drop(operator);
-    cluster.apply(&site("late", "Late"))?;
-    cluster.kubectl(&["delete", "crd", "sites.example.com", "--timeout=60s"])?;
-    assert_eq!(cluster.api.get(SITES)?.status, 404);
-    Ok(())
+        // When it is deleted, the finalizer runs first, then the page is deleted with its owner.
+        cluster.kubectl(&["delete", "site", "home", "--timeout=60s"])?;
+        let farewells = get(&cluster, &format!("{MAPS}/farewells")).context("the farewell")?;
+        assert_eq!(farewells["data"], json!({"home": "House"}));
+        cluster.wait("the page to be deleted", || {
+            cluster.api.get(&format!("{MAPS}/home")).is_ok_and(|response| response.status == 404)
+        })?;
+
+        // Without the operator, objects can be created, and are deleted with the definition if they have no finalizer.
+        drop(operator);
+        cluster.apply(&site("late", "Late"))?;
+        cluster.kubectl(&["delete", "crd", "sites.example.com", "--timeout=60s"])?;
+        assert_eq!(cluster.api.get(SITES)?.status, 404);
+        Ok(())
+    }
 }
 
 fn invalid_objects_are_rejected(cluster: &TestCluster) -> Result<()> {

@@ -21,31 +21,6 @@ fn site(name: &str, host: &str) -> Value {
     site
 }
 
-#[test]
-fn certificates_are_issued_despite_a_change_of_leader_and_renewed_in_time() -> Result<()> {
-    let cluster = TestCluster::start_gateway_with_servers(3, 2, "basic")?;
-    let acme = AcmeServer::start(&cluster, LIFE, HOST)?;
-    cluster.serve("web", 2)?;
-    cluster.create(INGRESSES, &site("site", HOST))?;
-    let client = Client::trusting(&cluster, "site", root(&acme.root)?)?;
-    lose_the_leader_during_the_order(&cluster)?;
-
-    let certificate = || client.connect(Some(HOST))?.certificate.context("no certificate");
-    cluster.wait("the first certificate", || certificate().is_ok())?;
-    let first = certificate()?;
-    assert!(cluster.shell(&format!("curl https://{HOST}"))?.stdout.starts_with("web-"));
-    assert_eq!(client.get(&format!("{HOST}/"))?, "308");
-    the_trace_leads_to_a_pod(&cluster, &client)?;
-    faults_are_named_and_harm_nobody(&cluster, &acme)?;
-    // A handshake fails once the first certificate has expired.
-    let mut latest = certificate();
-    cluster.wait("the renewal", || {
-        latest = certificate();
-        !latest.as_ref().is_ok_and(|latest| *latest == first)
-    })?;
-    latest.map(drop)
-}
-
 fn lose_the_leader_during_the_order(cluster: &TestCluster) -> Result<()> {
     let config = &cluster.config;
     let leader =
@@ -111,60 +86,92 @@ fn faults_are_named_and_harm_nobody(cluster: &TestCluster, acme: &AcmeServer) ->
     Ok(())
 }
 
-#[test]
-fn thirty_namespaces_get_and_renew_certificates_within_the_limits_despite_a_dead_host() -> Result<()> {
-    const NAMESPACES: usize = 30;
-    let cluster = TestCluster::start_gateway(1, "basic")?;
-    // The proxy's advice is to renew after half of this life.
-    let acme = AcmeServer::start_limited(&cluster, 90, HOST)?;
-    let holder = json!({"email": "admin@example.com", "eab-key-id": BINDING.0, "eab-hmac-key": BINDING.1});
-    cluster.create(
-        &SECRETS.replace("default", "kube-system"),
-        &json!({"metadata": {"name": "skep-acme"}, "stringData": holder}),
-    )?;
-    acme.resolve("dead.example.com", "127.0.0.1")?;
-    for namespace in (0..NAMESPACES).map(|number| format!("n{number}")) {
-        cluster.create("/api/v1/namespaces", &json!({"metadata": {"name": namespace}}))?;
-        let mut site = site("site", &format!("{namespace}.example.com"));
-        let further = [("n0", "dead.example.com"), ("n1", "dying.example.com")]
-            .into_iter()
-            .filter(|(own, _)| *own == namespace);
-        site["spec"]["rules"]
-            .as_array_mut()
-            .context("no rules")?
-            .extend(further.map(|(_, host)| json!({"host": host})));
-        cluster.create(&INGRESSES.replace("default", &namespace), &site)?;
-    }
-    let certificates = || -> Vec<Value> {
-        let all =
-            cluster.api.list("/api/v1/secrets?fieldSelector=metadata.name%3Dsite-tls").unwrap_or_default();
-        all.into_iter()
-            .map(|mut secret| secret["data"]["tls.crt"].take())
-            .filter(|chain| chain != "")
-            .collect()
-    };
-    cluster.wait("the first certificates", || certificates().len() == NAMESPACES)?;
-    let first = certificates();
-    acme.resolve("dying.example.com", "127.0.0.1")?;
-    cluster.wait("the renewals", || {
-        certificates().iter().filter(|one| !first.contains(one)).count() == NAMESPACES
-    })?;
-    let failures = r#"skep_certificate_order_failures{secret_namespace="n1",secret="site-tls"}"#;
-    cluster.wait("the metric and the status", || {
-        let metrics = cluster.kubectl(&["get", "--raw", "/metrics"]).unwrap_or_default();
-        let status = cluster.shell("kubectl skep status").map(|output| output.stdout).unwrap_or_default();
-        let names = ["Secret n0/site-tls", "dead.example.com", "Secret n1/site-tls", "dying.example.com"];
-        names.iter().all(|name| status.contains(name))
-            && metrics.contains(failures)
-            && !metrics.contains(&format!("{failures} 0"))
-    })?;
+mod slow {
+    use super::*;
 
-    let counts = acme.counts(&cluster)?;
-    let number = |name: &str| counts[name].as_u64().unwrap_or_default();
-    ensure!(number("accounts") == 1 && number("refused") == 0 && number("outages") > 0, "{counts}");
-    ensure!(
-        number("replacements") >= NAMESPACES as u64 && number("certificates ['n9.example.com']") == 1,
-        "{counts}"
-    );
-    Ok(())
+    #[test]
+    fn certificates_are_issued_despite_a_change_of_leader_and_renewed_in_time() -> Result<()> {
+        let cluster = TestCluster::start_gateway_with_servers(3, 2, "basic")?;
+        let acme = AcmeServer::start(&cluster, LIFE, HOST)?;
+        cluster.serve("web", 2)?;
+        cluster.create(INGRESSES, &site("site", HOST))?;
+        let client = Client::trusting(&cluster, "site", root(&acme.root)?)?;
+        lose_the_leader_during_the_order(&cluster)?;
+
+        let certificate = || client.connect(Some(HOST))?.certificate.context("no certificate");
+        cluster.wait("the first certificate", || certificate().is_ok())?;
+        let first = certificate()?;
+        assert!(cluster.shell(&format!("curl https://{HOST}"))?.stdout.starts_with("web-"));
+        assert_eq!(client.get(&format!("{HOST}/"))?, "308");
+        the_trace_leads_to_a_pod(&cluster, &client)?;
+        faults_are_named_and_harm_nobody(&cluster, &acme)?;
+        // A handshake fails once the first certificate has expired.
+        let mut latest = certificate();
+        cluster.wait("the renewal", || {
+            latest = certificate();
+            !latest.as_ref().is_ok_and(|latest| *latest == first)
+        })?;
+        latest.map(drop)
+    }
+
+    #[test]
+    fn thirty_namespaces_get_and_renew_certificates_within_the_limits_despite_a_dead_host() -> Result<()> {
+        const NAMESPACES: usize = 30;
+        let cluster = TestCluster::start_gateway(1, "basic")?;
+        // The proxy's advice is to renew after half of this life.
+        let acme = AcmeServer::start_limited(&cluster, 90, HOST)?;
+        let holder =
+            json!({"email": "admin@example.com", "eab-key-id": BINDING.0, "eab-hmac-key": BINDING.1});
+        cluster.create(
+            &SECRETS.replace("default", "kube-system"),
+            &json!({"metadata": {"name": "skep-acme"}, "stringData": holder}),
+        )?;
+        acme.resolve("dead.example.com", "127.0.0.1")?;
+        for namespace in (0..NAMESPACES).map(|number| format!("n{number}")) {
+            cluster.create("/api/v1/namespaces", &json!({"metadata": {"name": namespace}}))?;
+            let mut site = site("site", &format!("{namespace}.example.com"));
+            let further = [("n0", "dead.example.com"), ("n1", "dying.example.com")]
+                .into_iter()
+                .filter(|(own, _)| *own == namespace);
+            site["spec"]["rules"]
+                .as_array_mut()
+                .context("no rules")?
+                .extend(further.map(|(_, host)| json!({"host": host})));
+            cluster.create(&INGRESSES.replace("default", &namespace), &site)?;
+        }
+        let certificates = || -> Vec<Value> {
+            let all = cluster
+                .api
+                .list("/api/v1/secrets?fieldSelector=metadata.name%3Dsite-tls")
+                .unwrap_or_default();
+            all.into_iter()
+                .map(|mut secret| secret["data"]["tls.crt"].take())
+                .filter(|chain| chain != "")
+                .collect()
+        };
+        cluster.wait("the first certificates", || certificates().len() == NAMESPACES)?;
+        let first = certificates();
+        acme.resolve("dying.example.com", "127.0.0.1")?;
+        cluster.wait("the renewals", || {
+            certificates().iter().filter(|one| !first.contains(one)).count() == NAMESPACES
+        })?;
+        let failures = r#"skep_certificate_order_failures{secret_namespace="n1",secret="site-tls"}"#;
+        cluster.wait("the metric and the status", || {
+            let metrics = cluster.kubectl(&["get", "--raw", "/metrics"]).unwrap_or_default();
+            let status = cluster.shell("kubectl skep status").map(|output| output.stdout).unwrap_or_default();
+            let names = ["Secret n0/site-tls", "dead.example.com", "Secret n1/site-tls", "dying.example.com"];
+            names.iter().all(|name| status.contains(name))
+                && metrics.contains(failures)
+                && !metrics.contains(&format!("{failures} 0"))
+        })?;
+
+        let counts = acme.counts(&cluster)?;
+        let number = |name: &str| counts[name].as_u64().unwrap_or_default();
+        ensure!(number("accounts") == 1 && number("refused") == 0 && number("outages") > 0, "{counts}");
+        ensure!(
+            number("replacements") >= NAMESPACES as u64 && number("certificates ['n9.example.com']") == 1,
+            "{counts}"
+        );
+        Ok(())
+    }
 }

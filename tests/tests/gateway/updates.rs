@@ -22,65 +22,70 @@ const INTERVAL: Duration = Duration::from_millis(1);
 /// Every second one uses TLS.
 const CLIENTS: u32 = 32;
 
-#[test]
-fn no_request_fails_while_backends_routes_certificates_and_the_gateway_change() -> Result<()> {
-    let cluster = TestCluster::start_gateway(2, "basic")?;
-    let mut deployment = objects::deployment("web", 2);
-    deployment["spec"]["strategy"] = json!({"rollingUpdate": {"maxSurge": "100%", "maxUnavailable": 0}});
-    let pod = &mut deployment["spec"]["template"]["spec"];
-    pod["terminationGracePeriodSeconds"] = json!(10);
-    // As servers do that complete their requests after SIGTERM.
-    pod["containers"][0]["args"] = json!(["serve", "--port", "8080", "--drain-ms", "5000"]);
-    pod["containers"][0]["readinessProbe"]["failureThreshold"] = json!(10);
-    cluster.create("/apis/apps/v1/namespaces/default/deployments", &deployment)?;
-    cluster.create("/api/v1/namespaces/default/services", &objects::service("web"))?;
-    let authority = Authority::new()?;
-    cluster.create(SECRETS, &authority.secret("web", HOST)?.0)?;
-    cluster.create(INGRESSES, &site("first"))?;
-    let client = Client::of(&cluster, "web", &authority)?;
-    cluster.wait_endpoints("web", 2)?;
-    cluster.wait("the site", || {
-        let response =
-            client.connect(Some(HOST)).and_then(|mut connection| connection.send("GET", HOST, "/"));
-        response.is_ok_and(|response| response.status() == "200") && ready_pods(&cluster, &GATEWAY).is_some()
-    })?;
+mod slow {
+    use super::*;
 
-    let load = Load { client: &client, start: Instant::now(), sent: 0.into(), is_over: false.into() };
-    let round = |number| -> Result<()> {
-        for step in 0..4 {
-            let alias = format!("alias-{number}-{step}");
-            let (secret, certificate) = authority.secret("web", HOST)?;
-            cluster.api.merge(&format!("{SECRETS}/web"), &secret)?.success()?;
-            cluster.api.merge(&format!("{INGRESSES}/web"), &site(&alias))?.success()?;
-            cluster.wait("the new route and the new certificate", || {
-                client.get(&format!("{alias}/")).is_ok_and(|status| status == "200")
-                    && client
-                        .connect(Some(HOST))
-                        .is_ok_and(|new| new.certificate.as_ref() == Some(&certificate))
-            })?;
-            replace(&cluster, &BACKEND)?;
-        }
-        replace(&cluster, &GATEWAY)
-    };
-    let errors = thread::scope(|scope| -> Result<_> {
-        let load = &load;
-        let clients: Vec<_> = (0..CLIENTS).map(|number| scope.spawn(move || load.send(number))).collect();
-        let changed = (0..sample(ROUNDS)).try_for_each(round);
-        load.is_over.store(true, Ordering::Relaxed);
-        let mut errors = BTreeMap::<String, Vec<u64>>::new();
-        for client in clients {
-            for (error, second) in client.join().map_err(|_| anyhow!("a client panicked"))? {
-                errors.entry(error).or_default().push(second);
+    #[test]
+    fn no_request_fails_while_backends_routes_certificates_and_the_gateway_change() -> Result<()> {
+        let cluster = TestCluster::start_gateway(2, "basic")?;
+        let mut deployment = objects::deployment("web", 2);
+        deployment["spec"]["strategy"] = json!({"rollingUpdate": {"maxSurge": "100%", "maxUnavailable": 0}});
+        let pod = &mut deployment["spec"]["template"]["spec"];
+        pod["terminationGracePeriodSeconds"] = json!(10);
+        // As servers do that complete their requests after SIGTERM.
+        pod["containers"][0]["args"] = json!(["serve", "--port", "8080", "--drain-ms", "5000"]);
+        pod["containers"][0]["readinessProbe"]["failureThreshold"] = json!(10);
+        cluster.create("/apis/apps/v1/namespaces/default/deployments", &deployment)?;
+        cluster.create("/api/v1/namespaces/default/services", &objects::service("web"))?;
+        let authority = Authority::new()?;
+        cluster.create(SECRETS, &authority.secret("web", HOST)?.0)?;
+        cluster.create(INGRESSES, &site("first"))?;
+        let client = Client::of(&cluster, "web", &authority)?;
+        cluster.wait_endpoints("web", 2)?;
+        cluster.wait("the site", || {
+            let response =
+                client.connect(Some(HOST)).and_then(|mut connection| connection.send("GET", HOST, "/"));
+            response.is_ok_and(|response| response.status() == "200")
+                && ready_pods(&cluster, &GATEWAY).is_some()
+        })?;
+
+        let load = Load { client: &client, start: Instant::now(), sent: 0.into(), is_over: false.into() };
+        let round = |number| -> Result<()> {
+            for step in 0..4 {
+                let alias = format!("alias-{number}-{step}");
+                let (secret, certificate) = authority.secret("web", HOST)?;
+                cluster.api.merge(&format!("{SECRETS}/web"), &secret)?.success()?;
+                cluster.api.merge(&format!("{INGRESSES}/web"), &site(&alias))?.success()?;
+                cluster.wait("the new route and the new certificate", || {
+                    client.get(&format!("{alias}/")).is_ok_and(|status| status == "200")
+                        && client
+                            .connect(Some(HOST))
+                            .is_ok_and(|new| new.certificate.as_ref() == Some(&certificate))
+                })?;
+                replace(&cluster, &BACKEND)?;
             }
-        }
-        changed.map(|()| errors)
-    })?;
-    let sent = load.sent.load(Ordering::Relaxed);
-    let per_second = f64::from(sent) / load.start.elapsed().as_secs_f64();
-    eprintln!("{sent} requests, {per_second:.0} per second");
-    assert!(errors.is_empty(), "errors of {sent} requests, with their seconds: {errors:?}");
-    ensure!(!is_long() || per_second >= 900.0, "only {per_second:.0} requests per second were sent");
-    Ok(())
+            replace(&cluster, &GATEWAY)
+        };
+        let errors = thread::scope(|scope| -> Result<_> {
+            let load = &load;
+            let clients: Vec<_> = (0..CLIENTS).map(|number| scope.spawn(move || load.send(number))).collect();
+            let changed = (0..sample(ROUNDS)).try_for_each(round);
+            load.is_over.store(true, Ordering::Relaxed);
+            let mut errors = BTreeMap::<String, Vec<u64>>::new();
+            for client in clients {
+                for (error, second) in client.join().map_err(|_| anyhow!("a client panicked"))? {
+                    errors.entry(error).or_default().push(second);
+                }
+            }
+            changed.map(|()| errors)
+        })?;
+        let sent = load.sent.load(Ordering::Relaxed);
+        let per_second = f64::from(sent) / load.start.elapsed().as_secs_f64();
+        eprintln!("{sent} requests, {per_second:.0} per second");
+        assert!(errors.is_empty(), "errors of {sent} requests, with their seconds: {errors:?}");
+        ensure!(!is_long() || per_second >= 900.0, "only {per_second:.0} requests per second were sent");
+        Ok(())
+    }
 }
 
 /// The Ingress, with a second host.

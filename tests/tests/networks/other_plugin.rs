@@ -40,72 +40,82 @@ fn get(cluster: &TestCluster, path: &str) -> Value {
     cluster.api.get(path).and_then(|response| response.success()).unwrap_or_default()
 }
 
-#[test]
-fn a_node_changes_to_another_plugin_and_back() -> Result<()> {
-    let mut cluster = TestCluster::start_without_ipv6(1, 1, &[])?;
-    let dir = cluster.config.node_dir(cluster.node(1)?).join("cni");
-    let node = |cluster: &TestCluster| get(cluster, "/api/v1/nodes/node-1");
-    Server::start(&cluster, 1, |pod| pod["metadata"]["name"] = "early".into())?;
+mod slow {
+    use super::*;
 
-    restart_agent(&mut cluster, &["--pod-network=external"])?;
-    says(&cluster, &["status"], "1 pods are still in Skep's removed network")?;
-    cluster.wait("a node without plugin to be NotReady", || {
-        condition(&node(&cluster), "Ready") == Some("False")
-    })?;
-    let loopback = containerd::loopback_plugin().context("containernetworking-plugins is missing")?;
-    for name in ["ptp", "host-local"] {
-        fs::copy(loopback.with_file_name(name), dir.join("bin").join(name))?;
-    }
-    let ipam = json!({
-        "type": "host-local", "dataDir": dir.join("addresses"), "routes": [{"dst": "0.0.0.0/0"}],
-        "subnet": node(&cluster)["spec"]["podCIDR"],
-    });
-    // Its name sorts after Skep's, which must be gone.
-    let file = dir.join("net.d/20-ptp.conflist");
-    let network = json!({"cniVersion": "1.0.0", "name": "ptp", "plugins": [{"type": "ptp", "ipam": ipam}]});
-    fs::write(&file, network.to_string())?;
-    cluster.kubectl(&["delete", "pod", "early", "--now"])?;
-    let web =
-        Server::start(&cluster, 1, |pod| pod["metadata"] = json!({"name": "web", "labels": {"app": "web"}}))?;
-    ensure!(
-        dir.join("addresses/ptp").join(web.ips[0].to_string()).exists(),
-        "the address is not the plugin's"
-    );
-    let service = cluster.create(SERVICES, &objects::service("web"))?;
-    let ip = service["spec"]["clusterIP"].as_str().context("a Service without clusterIP")?;
-    let address = format!("{ip}:80");
-    cluster.wait("the name of the Service", || {
-        web.run(&cluster, &["resolve", "web.default"]).is_ok_and(|found| found.contains(ip))
-    })?;
-    cluster.wait("the Service", || web.run(&cluster, &["get", &address, "/"]).is_ok())?;
-    web.reaches(&cluster, address.parse()?, &["web"])?;
-    for words in [&["status"][..], &["flows", "--since=1m"], &["policy", "suggest"]] {
-        says(&cluster, words, "Skep enforces no network policies")?;
-    }
-    says(&cluster, &["trace", "pod/web", "service/web:80"], "may fail, because another CNI plugin")?;
+    #[test]
+    fn a_node_changes_to_another_plugin_and_back() -> Result<()> {
+        let mut cluster = TestCluster::start_without_ipv6(1, 1, &[])?;
+        let dir = cluster.config.node_dir(cluster.node(1)?).join("cni");
+        let node = |cluster: &TestCluster| get(cluster, "/api/v1/nodes/node-1");
+        Server::start(&cluster, 1, |pod| pod["metadata"]["name"] = "early".into())?;
 
-    restart_agent(&mut cluster, &["--pod-network=external", "--service-proxy=off"])?;
-    for words in [&["status"][..], &["flows", "--since=1m"], &["trace", "pod/web", "service/web:80"]] {
-        says(&cluster, words, "serves no Services")?;
-    }
-    ensure!(!cluster.config.pins().exists(), "eBPF programs are left");
-    // Its deletion does not wait for Service maps.
-    Server::start(&cluster, 1, |pod| pod["metadata"] = json!({"name": "late", "labels": {"app": "web"}}))?;
-    cluster.kubectl(&["delete", "pod", "late"])?;
+        restart_agent(&mut cluster, &["--pod-network=external"])?;
+        says(&cluster, &["status"], "1 pods are still in Skep's removed network")?;
+        cluster.wait("a node without plugin to be NotReady", || {
+            condition(&node(&cluster), "Ready") == Some("False")
+        })?;
+        let loopback = containerd::loopback_plugin().context("containernetworking-plugins is missing")?;
+        for name in ["ptp", "host-local"] {
+            fs::copy(loopback.with_file_name(name), dir.join("bin").join(name))?;
+        }
+        let ipam = json!({
+            "type": "host-local", "dataDir": dir.join("addresses"), "routes": [{"dst": "0.0.0.0/0"}],
+            "subnet": node(&cluster)["spec"]["podCIDR"],
+        });
+        // Its name sorts after Skep's, which must be gone.
+        let file = dir.join("net.d/20-ptp.conflist");
+        let network =
+            json!({"cniVersion": "1.0.0", "name": "ptp", "plugins": [{"type": "ptp", "ipam": ipam}]});
+        fs::write(&file, network.to_string())?;
+        cluster.kubectl(&["delete", "pod", "early", "--now"])?;
+        let web = Server::start(&cluster, 1, |pod| {
+            pod["metadata"] = json!({"name": "web", "labels": {"app": "web"}})
+        })?;
+        ensure!(
+            dir.join("addresses/ptp").join(web.ips[0].to_string()).exists(),
+            "the address is not the plugin's"
+        );
+        let service = cluster.create(SERVICES, &objects::service("web"))?;
+        let ip = service["spec"]["clusterIP"].as_str().context("a Service without clusterIP")?;
+        let address = format!("{ip}:80");
+        cluster.wait("the name of the Service", || {
+            web.run(&cluster, &["resolve", "web.default"]).is_ok_and(|found| found.contains(ip))
+        })?;
+        cluster.wait("the Service", || web.run(&cluster, &["get", &address, "/"]).is_ok())?;
+        web.reaches(&cluster, address.parse()?, &["web"])?;
+        for words in [&["status"][..], &["flows", "--since=1m"], &["policy", "suggest"]] {
+            says(&cluster, words, "Skep enforces no network policies")?;
+        }
+        says(&cluster, &["trace", "pod/web", "service/web:80"], "may fail, because another CNI plugin")?;
 
-    fs::remove_file(file)?;
-    // What Calico leaves; no pod would be scheduled.
-    let down = json!({"type": "NetworkUnavailable", "status": "True", "reason": "CalicoIsDown"});
-    let patch = json!({"status": {"conditions": [down]}}).to_string();
-    cluster.kubectl(&["patch", "node", "node-1", "--subresource=status", "--patch", &patch])?;
-    restart_agent(&mut cluster, &[])?;
-    says(&cluster, &["status"], "pod default/web is in the network of another CNI plugin")?;
-    cluster.kubectl(&["delete", "pod", "web", "--now"])?;
-    let web =
-        Server::start(&cluster, 1, |pod| pod["metadata"] = json!({"name": "own", "labels": {"app": "web"}}))?;
-    cluster.wait("the Service in Skep's network", || web.run(&cluster, &["get", &address, "/"]).is_ok())?;
-    assert_eq!(cluster.stop(), Vec::<String>::new());
-    Ok(())
+        restart_agent(&mut cluster, &["--pod-network=external", "--service-proxy=off"])?;
+        for words in [&["status"][..], &["flows", "--since=1m"], &["trace", "pod/web", "service/web:80"]] {
+            says(&cluster, words, "serves no Services")?;
+        }
+        ensure!(!cluster.config.pins().exists(), "eBPF programs are left");
+        // Its deletion does not wait for Service maps.
+        Server::start(&cluster, 1, |pod| {
+            pod["metadata"] = json!({"name": "late", "labels": {"app": "web"}})
+        })?;
+        cluster.kubectl(&["delete", "pod", "late"])?;
+
+        fs::remove_file(file)?;
+        // What Calico leaves; no pod would be scheduled.
+        let down = json!({"type": "NetworkUnavailable", "status": "True", "reason": "CalicoIsDown"});
+        let patch = json!({"status": {"conditions": [down]}}).to_string();
+        cluster.kubectl(&["patch", "node", "node-1", "--subresource=status", "--patch", &patch])?;
+        restart_agent(&mut cluster, &[])?;
+        says(&cluster, &["status"], "pod default/web is in the network of another CNI plugin")?;
+        cluster.kubectl(&["delete", "pod", "web", "--now"])?;
+        let web = Server::start(&cluster, 1, |pod| {
+            pod["metadata"] = json!({"name": "own", "labels": {"app": "web"}})
+        })?;
+        cluster
+            .wait("the Service in Skep's network", || web.run(&cluster, &["get", &address, "/"]).is_ok())?;
+        assert_eq!(cluster.stop(), Vec::<String>::new());
+        Ok(())
+    }
 }
 
 #[test]

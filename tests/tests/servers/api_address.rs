@@ -10,15 +10,19 @@ use xtask::cluster::program::{AGENT, on_node};
 use xtask::kernel;
 use xtask::run::{captured, command, text};
 
-#[test]
-fn kubectl_works_through_the_api_address_while_servers_are_lost() -> Result<()> {
-    let cluster = TestCluster::start_servers_on_nodes(3)?;
-    let mut servers = Servers::new(&cluster.config, &cluster.layout).with_context(|| cluster.logs())?;
-    clients_keep_their_address(&cluster, &servers)?;
-    a_killed_agent_changes_nothing(&cluster, &servers).with_context(|| cluster.logs())?;
-    lose_servers(&cluster, &servers).with_context(|| cluster.logs())?;
-    servers.power_cycle().with_context(|| cluster.logs())?;
-    servers.holder().map(drop)
+mod slow {
+    use super::*;
+
+    #[test]
+    fn kubectl_works_through_the_api_address_while_servers_are_lost() -> Result<()> {
+        let cluster = TestCluster::start_servers_on_nodes(3)?;
+        let mut servers = Servers::new(&cluster.config, &cluster.layout).with_context(|| cluster.logs())?;
+        clients_keep_their_address(&cluster, &servers)?;
+        a_killed_agent_changes_nothing(&cluster, &servers).with_context(|| cluster.logs())?;
+        lose_servers(&cluster, &servers).with_context(|| cluster.logs())?;
+        servers.power_cycle().with_context(|| cluster.logs())?;
+        servers.holder().map(drop)
+    }
 }
 
 fn clients_keep_their_address(cluster: &TestCluster, servers: &Servers<'_>) -> Result<()> {

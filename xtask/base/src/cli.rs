@@ -85,15 +85,6 @@ pub struct UpArgs {
     no_build: bool,
 }
 
-/// Prints the error of a command, and returns the exit code.
-#[must_use]
-pub fn exit_code(result: Result<ExitCode>) -> ExitCode {
-    result.unwrap_or_else(|error| {
-        eprintln!("error: {error:#}");
-        ExitCode::FAILURE
-    })
-}
-
 /// Runs a command.
 ///
 /// # Errors

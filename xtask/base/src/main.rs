@@ -5,9 +5,10 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::{Parser, Subcommand};
-use xtask_base::cli::{ClusterTask, exit_code, run};
+use xtask_base::cli::{ClusterTask, run};
 use xtask_tools::layout::Layout;
 use xtask_tools::run::cargo;
+use xtask_tools::ui::exit_code;
 
 fn main() -> ExitCode {
     let arguments: Vec<_> = std::env::args_os().skip(1).collect();

@@ -9,10 +9,10 @@ use anyhow::{Context, Result, bail};
 
 use super::Group;
 use super::report::{CANNOT_RUN, Report, Time};
-use crate::builder;
 use crate::cannot_run::CannotRun;
 use crate::layout::Layout;
 use crate::run::command;
+use crate::{builder, cache};
 
 /// Lines of a failed group's log that are repeated at the end.
 const LAST_LINES: usize = 40;
@@ -48,6 +48,8 @@ impl<'a> Background<'a> {
         let mut test = command("setsid");
         test.args(["sh", "-c", WITH_PRIORITY, &niceness.to_string(), &program]);
         test.args(["test", group.name]).args(long.then_some("--long"));
+        // The gate saves the cache at its end, when no group installs a tool.
+        test.env(cache::VARIABLE, cache::OFF);
         let process = test.stdin(Stdio::piped()).stdout(file.try_clone()?).stderr(file).spawn()?;
         Ok(Self { group, begun: SystemTime::now(), process, log })
     }

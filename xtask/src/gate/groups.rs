@@ -2,21 +2,20 @@
 
 use std::path::PathBuf;
 use std::process::Command;
-use std::sync::OnceLock;
 use std::thread;
 
-use anyhow::{Result, bail, ensure};
-use serde_json::Value;
+use anyhow::{Result, bail};
 
-use super::long;
-use super::nextest::{CLUSTERS, WITH_NODES, slots, with_bpf_pool};
+use super::classes::{OF_CRATES, SECOND_STAGE, Tests};
 use crate::cannot_run::CannotRun;
 use crate::kernels::verifier::{self, Ledger};
 use crate::layout::Layout;
+use crate::nextest::needs::Need;
+use crate::nextest::{self, Nextest, slots, with_bpf_pool};
 use crate::repository::Fault;
-use crate::run::{captured, cargo, command, passthrough, text};
+use crate::run::{captured, cargo, command, passthrough};
 use crate::tools::CARGO_DENY;
-use crate::{builder, clients, conda, containers, helm, kernels, kubectl, machines, prereq, python, tidy};
+use crate::{builder, clients, conda, containers, kernels, lints, machines, python, tidy};
 
 /// What all groups need to know.
 pub(super) struct Gate {
@@ -27,10 +26,7 @@ pub(super) struct Gate {
     pub(super) record: bool,
     /// The folder with further programs for the groups `ecosystem` and `crio`.
     pub(super) against: Option<PathBuf>,
-    /// The file in which tests record their skips.
-    pub(super) skips: PathBuf,
-    /// Set once `api` has prepared what `e2e` needs, too.
-    pub(super) has_programs: OnceLock<()>,
+    pub(super) runs: Nextest,
 }
 
 impl Gate {
@@ -39,6 +35,34 @@ impl Gate {
         cargo.current_dir(&self.layout.root).args(words).arg("--target-dir").arg(&self.layout.target);
         cargo
     }
+
+    /// Runs nextest with a filter and a flag, on the build of the whole workspace.
+    fn nextest(&self, filter: &str, flag: &str) -> Result<()> {
+        self.nextest_with(filter, flag, &[])
+    }
+
+    /// The same with more variables in the environment.
+    pub(super) fn nextest_with(&self, filter: &str, flag: &str, variables: &[(&str, String)]) -> Result<()> {
+        self.nextest_of(&["--workspace"], filter, flag, variables)
+    }
+
+    /// The same with the flags of cargo that select the build.
+    fn nextest_of(
+        &self,
+        build: &[&str],
+        filter: &str,
+        flag: &str,
+        variables: &[(&str, String)],
+    ) -> Result<()> {
+        let mut tests = self.runs.command(self.long)?;
+        tests.args(build).args(["-E", filter, flag]).envs(variables.iter().cloned());
+        nextest::run(tests.envs(self.against.iter().map(|dir| (super::ecosystem::AGAINST, dir))))
+    }
+}
+
+/// Cargo's arguments that select the crates of the first stage.
+fn first_stage() -> Vec<&'static str> {
+    SECOND_STAGE.iter().flat_map(|name| ["--exclude", name]).chain(["--workspace"]).collect()
 }
 
 /// Manifest of the eBPF programs, which are a separate workspace.
@@ -53,30 +77,23 @@ pub(super) fn fmt(gate: &Gate) -> Result<()> {
     Ok(())
 }
 
-/// Builds everything. `xtask/lints.sh` makes the lints a part of each build.
+/// Builds the crates of the first stage with their tests, and with `--long` everything.
 pub(super) fn clippy(gate: &Gate) -> Result<()> {
-    for variable in ["RUSTC_WORKSPACE_WRAPPER", "CARGO_BUILD_RUSTC_WORKSPACE_WRAPPER"] {
-        ensure!(std::env::var_os(variable).is_none(), "{variable} turns the lints off: unset it");
-    }
-    let build = |flag| gate.cargo(&["build", "--workspace", "--all-targets", "--locked", flag]);
-    let (workspace, programs) = thread::scope(|scope| {
-        let programs = scope.spawn(|| lint_programs(gate));
-        let workspace = passthrough(&mut build("--timings"));
-        (workspace, programs.join().unwrap_or_else(|_| bail!("a thread panicked")))
-    });
-    workspace?;
-    // Cargo repeats the warnings of crates that are compiled already.
-    let warnings = warnings(&text(&mut build("--message-format=json"))?);
-    ensure!(warnings.is_empty(), "warnings are not allowed:\n{warnings}");
-    programs
+    if gate.long { clippy_all(gate) } else { lint(gate, &first_stage()) }
 }
 
-/// The texts of the warnings among cargo's messages, each once.
-fn warnings(messages: &str) -> String {
-    let messages = messages.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
-    let warnings = messages.filter(|line| line["message"]["level"] == "warning");
-    let texts = warnings.map(|line| line["message"]["rendered"].as_str().unwrap_or("a warning").to_owned());
-    std::collections::BTreeSet::from_iter(texts).into_iter().collect()
+pub(super) fn clippy_all(gate: &Gate) -> Result<()> {
+    thread::scope(|scope| {
+        let programs = scope.spawn(|| lint_programs(gate));
+        let workspace = lint(gate, &["--workspace"]);
+        workspace.and(programs.join().unwrap_or_else(|_| bail!("a thread panicked")))
+    })
+}
+
+fn lint(gate: &Gate, crates: &[&str]) -> Result<()> {
+    let build = || gate.cargo(&[&["build", "--all-targets", "--locked"], crates].concat());
+    lints::build(build().arg("--timings"))?;
+    lints::deny_warnings(&mut build())
 }
 
 /// Checks the eBPF programs for this machine's target: for BPF, `core` would have to be built from source.
@@ -150,33 +167,49 @@ pub(crate) fn no_vulnerabilities(layout: &Layout) -> Result<()> {
     no_faults(&super::advisories::check(layout)?)
 }
 
-const UNIT: &str =
-    "not package(skep-tests) and not package(skep-operator) and not (package(skep-dataplane) and kind(test))";
-const BPF: &str = "package(skep-dataplane) and kind(test)";
 /// The libraries whose large samples need optimization, other than the store.
 const SAMPLED: &[&str] =
     &["skep-apiserver", "skep-controllers", "skep-pods", "skep-policy", "skep-scheduler"];
 const OPTIMIZED: &str = "--cargo-profile=samples";
 
 /// Runs the tests of several groups at once, so that no CPU waits for the last test of a group. With `--long`, each group comes alone.
-pub(super) fn tests(gate: &Gate, filters: &[String]) -> Result<()> {
-    let all = filters.join(") or (");
-    let run = || match all.as_str() {
-        _ if !gate.long => gate.nextest(&format!("(({all})) and not {}", long::filter()), &slots(2)),
-        UNIT => large_samples(gate),
+pub(super) fn tests(gate: &Gate, sets: &[Tests]) -> Result<()> {
+    let run = || match sets {
+        [Tests::Unit] if gate.long => large_samples(gate),
         // Clusters under the load of `--long` do not wait.
-        WITH_NODES => gate.nextest(&all, &slots(0)),
-        _ => gate.nextest(&format!("({all})"), &slots(1)),
+        [set] if gate.long => gate.nextest(&set.family(), &slots(usize::from(*set != Tests::E2e))),
+        _ => {
+            let build =
+                if sets.iter().all(|set| set.is_first()) { first_stage() } else { vec!["--workspace"] };
+            let filters = Vec::from_iter(sets.iter().map(|set| format!("({})", set.filter())));
+            gate.nextest_of(&build, &filters.join(" or "), &slots(2), &[])
+        }
     };
-    match filters.iter().any(|filter| filter == BPF) {
-        true => with_bpf_pool(gate, run).and_then(|()| compare_with_verifier(gate)),
-        false => run(),
+    let has = |set| sets.contains(&set);
+    if has(Tests::Bpf) || has(Tests::Slow) { with_bpf_pool(&gate.layout, run) } else { run() }?;
+    if has(Tests::Bpf) { compare_with_verifier(gate) } else { Ok(()) }
+}
+
+/// What a set of tests needs.
+pub(super) fn needs(set: Tests) -> &'static [Need] {
+    match set {
+        Tests::Unit | Tests::Integration => &[Need::Servers],
+        Tests::Bpf => &[Need::Ebpf],
+        Tests::Smoke | Tests::Alone => &[Need::Programs],
+        Tests::Api | Tests::E2e => &[Need::Programs, Need::Clients],
+        Tests::Slow => &[Need::Servers, Need::Programs, Need::Clients],
     }
+}
+
+pub(super) fn provide(gate: &Gate, need: Need) -> Result<()> {
+    need.provide(&gate.layout)?;
+    if gate.long && need == Need::Ebpf { builder::build_ebpf(&gate.layout) } else { Ok(()) }
 }
 
 fn large_samples(gate: &Gate) -> Result<()> {
     let sampled = format!("kind(lib) and package(/^({})$/)", SAMPLED.join("|"));
-    let others = gate.nextest(&format!("{UNIT} and not package(skep-store) and not ({sampled})"), &slots(1));
+    let others =
+        gate.nextest(&format!("{OF_CRATES} and not package(skep-store) and not ({sampled})"), &slots(1));
     let packages = SAMPLED.iter().flat_map(|name| ["--package", name]);
     others.and(gate.nextest_of(
         &Vec::from_iter(packages.chain(["--lib", OPTIMIZED])),
@@ -196,35 +229,6 @@ pub(super) fn sequences(gate: &Gate) -> Result<()> {
     gate.nextest_with("package(=skep) and test(/^sequences::/)", "--no-capture", &count)
 }
 
-pub(super) fn unit(gate: &Gate) -> Result<String> {
-    // Some tests run programs such as `nft` in network namespaces of their own.
-    prereq::ensure(&[prereq::RUN, prereq::TEST]).map_err(CannotRun::because)?;
-    install_servers(&gate.layout).map_err(CannotRun::because)?;
-    Ok(UNIT.to_owned())
-}
-
-/// Installs the servers that tests of single crates talk to.
-pub(super) fn install_servers(layout: &Layout) -> Result<()> {
-    // Without an S3 server and a registry, their tests say that they are skipped.
-    let registry =
-        crate::apt::unpack_with_libraries("docker-registry", &layout.tools().join("docker-registry"));
-    for error in [registry.err(), conda::backup_programs(layout).err()].into_iter().flatten() {
-        eprintln!("warning: {error:#}");
-    }
-    crate::routers::install(layout)?;
-    crate::apt::unpack_with_libraries("nginx", &layout.tools().join("nginx"))
-}
-
-pub(super) fn bpf(gate: &Gate) -> Result<String> {
-    prereq::kernel_ready().map_err(CannotRun::because)?;
-    if gate.long {
-        builder::build_ebpf(&gate.layout)?;
-    } else {
-        builder::provide_ebpf(&gate.layout)?;
-    }
-    Ok(BPF.to_owned())
-}
-
 fn compare_with_verifier(gate: &Gate) -> Result<()> {
     let (release, counts) = verifier::running(&gate.layout)?;
     let ledger = Ledger::read(&gate.layout)?;
@@ -235,13 +239,6 @@ fn compare_with_verifier(gate: &Gate) -> Result<()> {
         None => eprintln!("no verifier statistics are recorded for {release}: comparing only bytes of code"),
     }
     verifier::ensure_no_faults(&ledger.faults(&release, &counts))
-}
-
-pub(super) fn slow(gate: &Gate) -> Result<()> {
-    prepare_clusters(gate)?;
-    install_servers(&gate.layout).map_err(CannotRun::because)?;
-    // With the emulated machine beside them, these tests keep the CPUs busy.
-    with_bpf_pool(gate, || gate.nextest(&long::filter(), &slots(0)))
 }
 
 pub(super) fn docker(gate: &Gate) -> Result<()> {
@@ -319,19 +316,6 @@ pub(super) fn arm(gate: &Gate) -> Result<()> {
     machines::test_arm(&gate.layout, gate.long)
 }
 
-pub(super) fn api(gate: &Gate) -> Result<String> {
-    prepare_clusters(gate)?;
-    let _ = gate.has_programs.set(());
-    Ok(format!("(package(skep-tests) or package(skep-operator)) and not ({WITH_NODES})"))
-}
-
-pub(super) fn e2e(gate: &Gate) -> Result<String> {
-    if gate.has_programs.get().is_none() {
-        prepare_clusters(gate)?;
-    }
-    Ok(WITH_NODES.to_owned())
-}
-
 pub(super) fn ecosystem(gate: &Gate) -> Result<()> {
     super::ecosystem::Programs::ensure(&gate.layout).map_err(CannotRun::because)?;
     prepare_clusters(gate)?;
@@ -342,51 +326,5 @@ pub(super) fn ecosystem(gate: &Gate) -> Result<()> {
 
 /// Builds and installs what tests need that start clusters and use clients of Kubernetes.
 pub(super) fn prepare_clusters(gate: &Gate) -> Result<()> {
-    prereq::kernel_ready()
-        .and_then(|()| prereq::disk_ready(&gate.layout.target, CLUSTERS))
-        .and_then(|()| prereq::ensure(&[prereq::RUN, prereq::TEST]))
-        .map_err(CannotRun::because)?;
-    let kubectl = kubectl::recent(&gate.layout).map_err(CannotRun::because)?;
-    eprintln!("kubectl: {}", kubectl.display());
-    builder::build(&gate.layout, builder::Profile::Tests)?;
-    python::with_client(&gate.layout).map_err(CannotRun::because)?;
-    // Installed here, so that parallel tests do not race. The tests that need Helm report a failure.
-    let _ = helm::both_versions(&gate.layout);
-    Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use std::fs;
-
-    use super::*;
-
-    #[test]
-    fn each_kind_of_target_is_linted_and_its_warnings_outlast_the_build() {
-        let files = ["build.rs", "src/lib.rs", "src/main.rs", "tests/a.rs", "examples/a.rs"];
-        for is_tested in [true, false] {
-            let dir = tempfile::tempdir().unwrap();
-            let manifest = format!(
-                "[package]\nname = 'a'\nedition = '2024'\n[lib]\ntest = {is_tested}\nbench = false\n\
-                 [[bin]]\nname = 'a'\ntest = {is_tested}\nbench = false\n[workspace]\n"
-            );
-            fs::write(dir.path().join("Cargo.toml"), manifest).unwrap();
-            for file in files.map(|file| dir.path().join(file)) {
-                fs::create_dir_all(file.parent().unwrap()).unwrap();
-                fs::write(file, "#![allow(unused)]\npub fn main() { return; }\n").unwrap();
-            }
-            let mut build = cargo();
-            build.current_dir(&dir).args([
-                "build",
-                "--all-targets",
-                "--message-format=json",
-                "--target-dir=out",
-            ]);
-            build.arg("--config").arg(Layout::find().root.join(".cargo/config.toml"));
-            for _ in 0..2 {
-                let found = warnings(&text(&mut build).unwrap());
-                assert!(files.iter().all(|file| found.contains(file)), "{is_tested}: {found}");
-            }
-        }
-    }
+    needs(Tests::E2e).iter().try_for_each(|need| provide(gate, *need))
 }

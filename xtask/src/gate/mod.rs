@@ -2,28 +2,30 @@
 
 mod advisories;
 mod background;
+mod classes;
 pub mod databases;
 pub mod ecosystem;
 mod groups;
-mod long;
-mod nextest;
 mod report;
 mod scripts;
 pub mod soak;
 
-use std::fs;
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::thread;
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
 
+use crate::cache::{self, Cache};
 use crate::kernels::verifier;
 use crate::layout::Layout;
-use crate::machines::image::Image;
-use crate::machines::table::SUITES;
-use crate::{builder, helm, kubectl, pebble, prereq, python};
+use crate::nextest::costs::Costs;
+use crate::nextest::needs::Need;
+use crate::nextest::{self, Nextest};
+use crate::{builder, kubectl, machines, pebble, prereq};
 use background::Background;
+use classes::Tests;
 use groups::Gate;
 pub(crate) use groups::no_vulnerabilities;
 use report::{Clock, Report};
@@ -33,7 +35,7 @@ use report::{Clock, Report};
 pub struct TestArgs {
     /// Run only these groups.
     groups: Vec<String>,
-    /// Run the second stage instead of the first: the groups `machines`, `clients`, `slow` and `docker`.
+    /// Run the second stage instead of the first: all other lints and tests of the gate.
     #[arg(long, conflicts_with_all = ["groups", "long"])]
     second_stage: bool,
     /// Run both stages with larger samples, and the groups `store`, `server-upgrade`, `containers`, `docker-host`, `systemd`, `encryption`, `ecosystem` and `kernels`, too.
@@ -51,14 +53,15 @@ pub struct TestArgs {
 impl TestArgs {
     fn selects(&self, group: &Group) -> bool {
         let is_named = |name: &str| self.groups.iter().any(|named| named == name);
-        match group.schedule {
-            Schedule::Beside if self.long => false,
-            Schedule::Part if self.long && is_named("machines") => true,
+        match group.stage {
+            _ if self.long && group.name == "machines" => false,
+            Stage::Part if self.long && is_named("machines") => true,
             _ if !self.groups.is_empty() => is_named(group.name),
-            Schedule::First | Schedule::Next | Schedule::Idle => !self.second_stage,
-            Schedule::Beside | Schedule::Second | Schedule::SecondIdle => self.second_stage,
-            Schedule::Long | Schedule::Part => self.long,
-            Schedule::Against => self.long && self.against.is_some(),
+            Stage::First | Stage::Second if self.long => group.is_in_long,
+            Stage::First => !self.second_stage,
+            Stage::Second => self.second_stage,
+            Stage::Long | Stage::Part => self.long,
+            Stage::Against => self.long && self.against.is_some(),
         }
     }
 
@@ -87,95 +90,121 @@ pub struct Group {
     pub name: &'static str,
     /// What it checks.
     pub about: &'static str,
-    /// When it runs.
-    schedule: Schedule,
+    stage: Stage,
+    pace: Pace,
+    /// False if other groups do its work with `--long`.
+    is_in_long: bool,
     run: Run,
 }
 
-/// How a group runs.
+/// What a group runs.
 #[derive(Clone, Copy)]
 enum Run {
-    Alone(fn(&Gate) -> Result<()>),
-    /// In one run of nextest with the next such groups. The function prepares the group's tests, and returns their filter.
-    Together(fn(&Gate) -> Result<String>),
+    Call(fn(&Gate) -> Result<()>),
+    /// Tests, in one run of nextest with those of the groups that follow directly.
+    Nextest(Tests),
 }
 
-/// When a group runs.
+/// Which command runs a group that is not named.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Schedule {
-    /// After the previous group, while another thread prepares what the other groups need.
+enum Stage {
+    /// `cargo xtask test`.
     First,
+    /// `--second-stage`.
+    Second,
+    /// `--long`.
+    Long,
+    /// `--long` with `--against`.
+    Against,
+    /// `--long`, and also `machines --long`.
+    Part,
+}
+
+/// When a group begins.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Pace {
+    /// After the previous group, while another thread prepares what the other groups need.
+    Early,
     /// After the previous group.
     Next,
     /// In the background with the lowest priority, because it has no time limit. It gets the CPU time in which tests wait.
     Idle,
-    /// In the second stage, in the background with a high priority: an emulated machine needs one whole CPU, or its periodic work leaves no
-    /// time for the test. With `--long`, the groups with `Part` run instead.
+    /// In the background with a high priority: an emulated machine needs one whole CPU, or its periodic work leaves no time for the test.
     Beside,
-    /// In the second stage. With `--long`, the groups of the first stage include its tests.
-    Second,
-    /// As `Idle`, but in the second stage.
-    SecondIdle,
-    /// After the previous group and all in the background, but only if it is named on the command line or with `--long`.
-    Long,
-    /// As `Long`, and it needs `--against`.
-    Against,
-    /// As `Long`, and also with `machines --long`.
-    Part,
+    /// After the previous group and all in the background.
+    Last,
 }
 
-const fn group(
-    name: &'static str,
-    about: &'static str,
-    schedule: Schedule,
-    run: fn(&Gate) -> Result<()>,
-) -> Group {
-    Group { name, about, schedule, run: Run::Alone(run) }
+type Call = fn(&Gate) -> Result<()>;
+
+const fn first(name: &'static str, about: &'static str, run: Call) -> Group {
+    Group { name, about, stage: Stage::First, pace: Pace::Early, is_in_long: true, run: Run::Call(run) }
 }
 
-const fn together(name: &'static str, about: &'static str, filter: fn(&Gate) -> Result<String>) -> Group {
-    Group { name, about, schedule: Schedule::Next, run: Run::Together(filter) }
+const fn second(name: &'static str, about: &'static str, pace: Pace, run: Call) -> Group {
+    Group { stage: Stage::Second, pace, ..first(name, about, run) }
 }
 
-const fn part(name: &'static str, about: &'static str, run: fn(&Gate) -> Result<()>) -> Group {
-    group(name, about, Schedule::Part, run)
+const fn tests(name: &'static str, about: &'static str, tests: Tests) -> Group {
+    let stage = if tests.is_first() { Stage::First } else { Stage::Second };
+    Group { name, about, stage, pace: Pace::Next, is_in_long: true, run: Run::Nextest(tests) }
 }
 
-/// Every group, the quick ones first.
+const fn group(name: &'static str, about: &'static str, stage: Stage, run: Call) -> Group {
+    Group { stage, pace: Pace::Last, ..first(name, about, run) }
+}
+
+const fn part(name: &'static str, about: &'static str, run: Call) -> Group {
+    group(name, about, Stage::Part, run)
+}
+
+impl Group {
+    const fn not_in_long(self) -> Self {
+        Self { is_in_long: false, ..self }
+    }
+
+    fn tests(&self) -> Option<Tests> {
+        if let Run::Nextest(tests) = self.run { Some(tests) } else { None }
+    }
+}
+
+/// Every group, in the order in which they begin.
 pub const GROUPS: &[Group] = &[
-    group("fmt", "format of every crate", Schedule::First, groups::fmt),
-    group(
-        "tidy",
-        "dependency rules between crates, names, links in documents",
-        Schedule::First,
-        groups::rules,
-    ),
-    group("deny", "licences and sources of dependencies", Schedule::First, groups::deny),
-    group(
-        "advisories",
-        "known vulnerabilities of dependencies",
-        Schedule::First,
-        groups::known_vulnerabilities,
-    ),
-    group("clippy", "compilation of everything with lints, warnings denied", Schedule::First, groups::clippy),
-    group("ruff", "lints of the Python programs of the tests", Schedule::Next, groups::ruff),
-    group("scripts", "lints of shell scripts, JavaScript and the workflow", Schedule::Next, groups::scripts),
-    group(
+    first("fmt", "format of every crate", groups::fmt),
+    first("tidy", "dependency rules between crates, names, links in documents", groups::rules),
+    first("deny", "licences and sources of dependencies", groups::deny),
+    first("advisories", "known vulnerabilities of dependencies", groups::known_vulnerabilities),
+    first("clippy", "compilation of Skep and its tests with lints, warnings denied", groups::clippy),
+    tests("unit", "unit tests", Tests::Unit),
+    tests("smoke", "the tutorial, and a cluster of two nodes", Tests::Smoke).not_in_long(),
+    second(
+        "clippy-all",
+        "the same lints for eBPF programs, benchmarks and tools",
+        Pace::Early,
+        groups::clippy_all,
+    )
+    .not_in_long(),
+    second("ruff", "lints of the Python programs of the tests", Pace::Next, groups::ruff),
+    second("scripts", "lints of shell scripts, JavaScript and the workflow", Pace::Next, groups::scripts),
+    second(
         "doc",
         "documentation of the libraries, warnings denied, and its examples",
-        Schedule::Idle,
+        Pace::Idle,
         groups::doc,
     ),
-    together("unit", "tests of single crates", groups::unit),
-    together("bpf", "eBPF programs run by the kernel on test packets", groups::bpf),
-    together("api", "API servers without nodes, with kubectl and other clients", groups::api),
-    together("e2e", "clusters with containerd and kubectl", groups::e2e),
-    group(
-        "machines",
-        "the package on Debian machines with systemd, under emulation",
-        Schedule::Beside,
-        groups::whole_machines,
-    ),
+    second("clients", "lints of the Go and Java programs of the tests", Pace::Idle, groups::client_lints)
+        .not_in_long(),
+    // Before the containers of `machines`, which they would take for leaks.
+    tests("alone", "clusters that must leave nothing on the machine", Tests::Alone).not_in_long(),
+    second("machines", "the package on Debian with systemd", Pace::Beside, groups::whole_machines)
+        .not_in_long(),
+    tests("integration", "the test programs of single crates", Tests::Integration).not_in_long(),
+    tests("bpf", "eBPF programs run by the kernel on test packets", Tests::Bpf),
+    tests("api", "API servers without nodes, with kubectl and other clients", Tests::Api),
+    tests("e2e", "clusters with containerd and kubectl", Tests::E2e),
+    tests("slow", "kills, lost servers, failover, and clusters for single features", Tests::Slow)
+        .not_in_long(),
+    second("docker", "a cluster of the node image in Docker", Pace::Next, groups::docker).not_in_long(),
     part("debian", "the package on one machine of each Debian release", groups::debian),
     part("three-servers", "three machines form a cluster, and one loses its power", groups::three_servers),
     part("crowded", "machines with firewalld, Docker, WireGuard and NFS", groups::crowded),
@@ -183,64 +212,46 @@ pub const GROUPS: &[Group] = &[
     part("power", "a machine loses its power and starts with wrong clocks", groups::power),
     part("small", "a machine with 384 MiB serves a site", groups::small),
     part("restore", "a lost machine is rebuilt from S3 by the manual", groups::restore),
-    part("upgrade", "two machines are upgraded from the last and the first package", groups::upgrade),
+    part("upgrade", "two machines are upgraded from the last release", groups::upgrade),
     part("arm", "two ARM64 machines join a server", groups::arm),
-    group(
-        "clients",
-        "lints of the Go and Java programs of the tests",
-        Schedule::SecondIdle,
-        groups::client_lints,
-    ),
-    group(
-        "slow",
-        "kills, lost servers, failover, and clusters for single features",
-        Schedule::Second,
-        groups::slow,
-    ),
-    group("docker", "a cluster of the node image in Docker", Schedule::Second, groups::docker),
-    group("store", "the tests of the store, optimized for its large samples", Schedule::Long, groups::store),
-    group(
-        "sequences",
-        "200 sequences of an operator's steps lose no data",
-        Schedule::Long,
-        groups::sequences,
-    ),
+    group("store", "the tests of the store, optimized for its large samples", Stage::Long, groups::store),
+    group("sequences", "200 sequences of an operator's steps lose no data", Stage::Long, groups::sequences),
     group(
         "server-upgrade",
         "three servers of the last release are upgraded under load",
-        Schedule::Long,
+        Stage::Long,
         groups::server_upgrade,
     ),
     group(
         "containers",
         "the node image in Docker, Podman, kind and Testcontainers",
-        Schedule::Long,
+        Stage::Long,
         groups::all_containers,
     ),
     group(
         "docker-host",
         "the node image on a machine with only cgroup v2, under emulation",
-        Schedule::Long,
+        Stage::Long,
         groups::docker_host,
     ),
     group(
         "systemd",
         "tests that use cgroups, on a machine with only cgroup v2",
-        Schedule::Long,
+        Stage::Long,
         groups::systemd,
     ),
     group(
         "encryption",
         "WireGuard between two Debian machines, under emulation",
-        Schedule::Long,
+        Stage::Long,
         groups::encryption,
     ),
-    group("crio", "the package on a machine with CRI-O, under emulation", Schedule::Against, groups::crio),
-    group("ecosystem", "third-party programs in and against clusters", Schedule::Long, groups::ecosystem),
+    group("crio", "the package on a machine with CRI-O, under emulation", Stage::Against, groups::crio),
+    group("ecosystem", "third-party programs in and against clusters", Stage::Long, groups::ecosystem),
     group(
         "kernels",
         "the eBPF programs on other kernels, under emulation",
-        Schedule::Long,
+        Stage::Long,
         groups::other_kernels,
     ),
 ];
@@ -264,43 +275,29 @@ pub fn test(layout: &Layout, args: &TestArgs) -> Result<()> {
         .transpose()?;
     // Build scripts that generate code need these tools.
     prereq::ensure(&[prereq::BUILD])?;
-    let skips = layout.target.join(format!("skipped-tests-{}", std::process::id()));
-    fs::write(&skips, "").with_context(|| format!("{}", skips.display()))?;
-    let gate =
-        Gate { layout: layout.clone(), long, record, against, skips, has_programs: Default::default() };
+    let gate = Gate { layout: layout.clone(), long, record, against, runs: Nextest::new(layout)? };
     let mut report = Report::new(skep_testing::run::is_ci());
     let groups = args.selected();
-    let is_compiled_first = groups.iter().any(|group| group.name == "clippy");
-    let mut preparation = is_compiled_first.then(|| {
-        let (layout, names) = (layout.clone(), groups.iter().map(|group| group.name).collect::<Vec<_>>());
-        thread::spawn(move || prepare(&layout, &names, long))
+    let mut preparation = (groups.len() > 1).then(|| {
+        let (layout, groups) = (layout.clone(), groups.clone());
+        thread::spawn(move || prepare(&layout, &groups, long))
     });
-    if groups.iter().any(|group| group.name == "slow") {
-        // Tests and groups that run at the same time must not install the same things.
-        let _ = prereq::ensure(&[prereq::RUN, prereq::TEST, prereq::MACHINES]);
-        prepare(layout, &["unit", "e2e", "slow"], long);
-    }
-    if groups.iter().any(|group| group.name == "clients") {
-        // In the background, apt-get could find its lock taken.
-        let _ = prereq::ensure(&[crate::clients::JDK]);
-    }
     let mut background: Vec<Background> = Vec::new();
-    let is_together = |group: &Group| !long && matches!(group.run, Run::Together(_));
+    let is_together = |group: &Group| !long && group.tests().is_some();
     let mut batches = groups.chunk_by(|a, b| is_together(a) && is_together(b)).peekable();
     while let Some(batch @ [group, ..]) = batches.next() {
-        if group.schedule != Schedule::First
+        if group.pace != Pace::Early
             && let Some(thread) = preparation.take()
         {
             // This group may install or build the same things as the thread.
             let _ = thread.join();
         }
-        let (is_alone, niceness) = match group.schedule {
-            Schedule::First | Schedule::Next | Schedule::Second => (false, None),
-            Schedule::Idle | Schedule::SecondIdle => (false, Some(19)),
-            Schedule::Beside if args.second_stage => (false, Some(-10)),
-            Schedule::Beside | Schedule::Long | Schedule::Against | Schedule::Part => (true, None),
+        let niceness = match group.pace {
+            Pace::Idle => Some(19),
+            Pace::Beside => Some(-10),
+            Pace::Early | Pace::Next | Pace::Last => None,
         };
-        if is_alone {
+        if group.pace == Pace::Last {
             background.drain(..).for_each(|process| process.finish(&mut report));
         }
         match niceness.filter(|_| batches.peek().is_some()) {
@@ -311,14 +308,21 @@ pub fn test(layout: &Layout, args: &TestArgs) -> Result<()> {
             },
         }
     }
+    let _ = preparation.map(thread::JoinHandle::join);
     background.into_iter().for_each(|process| process.finish(&mut report));
-    let skips = fs::read_to_string(&gate.skips).with_context(|| format!("{}", gate.skips.display()))?;
-    fs::remove_file(&gate.skips)?;
-    skips.lines().filter_map(|line| line.split_once('\t')).for_each(|(test, needs)| report.skip(test, needs));
+    if !cache::is_off()
+        && let Err(error) = Cache::open().and_then(|cache| cache.save(layout))
+    {
+        eprintln!("warning: nothing is saved in the cache: {error}");
+    }
+    let costs = gate.runs.save_costs()?;
+    if costs.count() > 0 {
+        println!("\n{}\nEach test is in {}.", costs.render(30, 10), Costs::file(layout).display());
+    }
+    report.skips = gate.runs.skips()?;
     if long && names.is_empty() {
-        for group in GROUPS.iter().filter(|group| group.schedule == Schedule::Against && !args.selects(group))
-        {
-            report.skip(&format!("the group {}", group.name), "--against DIR");
+        for group in GROUPS.iter().filter(|group| group.stage == Stage::Against && !args.selects(group)) {
+            report.skips.add(&format!("the group {}", group.name), "--against DIR");
         }
     }
     report.finish()
@@ -327,74 +331,69 @@ pub fn test(layout: &Layout, args: &TestArgs) -> Result<()> {
 /// Runs one group, or several whose tests run together.
 fn run(gate: &Gate, batch: &[&Group], report: &mut Report) {
     let clock = Clock::start();
-    let (mut names, mut filters) = (Vec::new(), Vec::new());
+    let (mut names, mut sets, mut provided) = (Vec::new(), Vec::new(), BTreeSet::new());
     for group in batch {
         eprintln!("\n=== {}: {}", group.name, group.about);
         let result = match group.run {
-            Run::Alone(run) => run(gate),
-            Run::Together(prepare) => match prepare(gate) {
-                Ok(filter) => {
-                    names.push(group.name);
-                    filters.push(filter);
-                    continue;
-                }
-                Err(error) => Err(error),
-            },
+            Run::Call(run) => run(gate),
+            Run::Nextest(tests) => {
+                groups::needs(tests).iter().try_for_each(|need| match provided.insert(*need) {
+                    true => groups::provide(gate, *need).inspect_err(|_| _ = provided.remove(need)),
+                    false => Ok(()),
+                })
+            }
         };
-        report.add(group.name, clock.stop(), result);
+        match (group.tests(), result) {
+            (Some(tests), Ok(())) => {
+                names.push(group.name);
+                sets.push(tests);
+            }
+            (_, result) => report.add(group.name, clock.stop(), result),
+        }
     }
     if !names.is_empty() {
-        let result = groups::tests(gate, &filters);
+        let result = groups::tests(gate, &sets);
         report.add(&names.join(", "), clock.stop(), result);
     }
 }
 
 /// Installs and builds what these groups need, while the workspace is compiled: the compiler leaves a CPU idle when only one large
-/// crate is left. After a failure here, the group that needs the step repeats it and reports the error.
-fn prepare(layout: &Layout, groups: &[&str], long: bool) {
-    let needs = |names: &[&str]| names.iter().any(|name| groups.contains(name));
-    if needs(&["unit", "api", "e2e"]) {
+/// crate is left. Groups that run at the same time must not install the same things, either. After a failure here, the group that needs
+/// the step repeats it and reports the error.
+fn prepare(layout: &Layout, groups: &[&Group], long: bool) {
+    let has = |names: &[&str]| groups.iter().any(|group| names.contains(&group.name));
+    let needs = BTreeSet::from_iter(groups.iter().filter_map(|group| group.tests()).flat_map(groups::needs));
+    if !needs.is_empty() {
         let _ = prereq::ensure(&[prereq::RUN, prereq::TEST]);
-    }
-    if needs(&["unit"]) {
         let _ = nextest::install(layout);
-        let _ = groups::install_servers(layout);
     }
-    if needs(&["scripts"]) {
+    for need in [Need::Servers, Need::Clients].into_iter().filter(|need| needs.contains(need)) {
+        let _ = need.provide(layout);
+    }
+    if has(&["scripts"]) {
         let _ = scripts::Linters::ensure(layout);
     }
-    if needs(&["machines", "debian"]) {
-        let _ = prepare_machines(layout, long);
+    if has(&["clients"]) {
+        let _ = prereq::ensure(&[crate::clients::JDK]);
     }
-    if needs(&["api", "e2e"]) {
-        let _ = python::with_client(layout);
-        let _ = helm::both_versions(layout);
+    if has(&["machines", "debian"]) {
+        let _ = machines::prepare(layout, long);
+    }
+    if needs.contains(&Need::Clients) {
         let _ = kubectl::oldest_and_newest(layout);
     }
-    if needs(&["e2e"]) {
+    if has(&["smoke", "e2e", "slow"]) {
         let _ = pebble::programs(layout);
     }
-    if needs(&["slow"]) || needs(&["e2e"]) && long {
+    if has(&["slow"]) || has(&["e2e"]) && long {
         let _ = databases::REDIS.files(layout);
         let _ = databases::POSTGRESQL.files(layout);
         let _ = databases::SHOP.files(layout);
         let _ = soak::faketime(layout);
     }
-    if needs(&["machines", "debian", "api", "e2e"]) {
+    if has(&["machines", "debian"]) || needs.contains(&Need::Programs) {
         let _ = builder::build_static(layout);
     }
-}
-
-/// Makes the disks of the emulated machines, and boots them for the first time.
-fn prepare_machines(layout: &Layout, long: bool) -> Result<()> {
-    if std::env::consts::ARCH != "x86_64" || !nix::unistd::geteuid().is_root() {
-        return Ok(());
-    }
-    prereq::ensure(&[prereq::MACHINES])?;
-    for suite in SUITES.iter().filter(|suite| long || !suite.long) {
-        Image::ensure(layout, suite)?;
-    }
-    Ok(())
 }
 
 #[cfg(test)]
@@ -409,11 +408,27 @@ mod tests {
     }
 
     #[test]
-    fn emulated_machines_run_in_the_second_stage_and_with_long() {
+    fn the_stages_run_each_set_of_tests_and_long_runs_each_family() {
         let names = |args: TestArgs| args.selected().iter().map(|group| group.name).collect::<Vec<_>>();
         let first = names(TestArgs::default());
-        assert_eq!(first.last(), Some(&"e2e"));
-        assert_eq!(staged(), [&first[..], &["machines", "clients", "slow", "docker"]].concat());
+        assert_eq!(first, ["fmt", "tidy", "deny", "advisories", "clippy", "unit", "smoke"]);
+        assert!(
+            GROUPS.iter().filter(|group| group.tests().is_some()).all(|group| staged().contains(&group.name))
+        );
+        let of_stages = [
+            "fmt",
+            "tidy",
+            "deny",
+            "advisories",
+            "clippy",
+            "unit",
+            "ruff",
+            "scripts",
+            "doc",
+            "bpf",
+            "api",
+            "e2e",
+        ];
         let long = names(TestArgs { long: true, ..TestArgs::default() });
         let named =
             |name: &str, long| names(TestArgs { groups: vec![name.to_owned()], long, ..TestArgs::default() });
@@ -430,7 +445,7 @@ mod tests {
             "ecosystem",
             "kernels",
         ];
-        assert_eq!(long, [&first[..], &parts, &others].concat());
+        assert_eq!(long, [&of_stages[..], &parts, &others].concat());
         assert_eq!(named("machines", true), parts);
         assert_eq!(named("machines", false), ["machines"]);
         assert_eq!([named("arm", true), named("arm", false)], [["arm"]; 2]);

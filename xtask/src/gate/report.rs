@@ -1,11 +1,11 @@
 //! The summary at the end of `cargo xtask test`.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 
 use crate::cannot_run::{CannotRun, NotChecked};
+use crate::nextest::Skips;
 use crate::ui::Table;
 
 /// The result of a group that this machine cannot run.
@@ -48,8 +48,7 @@ pub(super) struct Report {
     failed: Vec<String>,
     /// Why groups did not pass.
     reasons: Vec<String>,
-    /// Tests and groups that were skipped, by what they need.
-    skips: BTreeMap<String, BTreeSet<String>>,
+    pub(super) skips: Skips,
     ci: bool,
 }
 
@@ -57,7 +56,7 @@ impl Report {
     /// With `ci`, a group that cannot run is a failure.
     pub(super) fn new(ci: bool) -> Self {
         let table = Table::new(&["GROUP", "RESULT", "SECONDS", "CPU SECONDS"]);
-        Self { table, failed: Vec::new(), reasons: Vec::new(), skips: BTreeMap::new(), ci }
+        Self { table, failed: Vec::new(), reasons: Vec::new(), skips: Skips::default(), ci }
     }
 
     pub(super) fn add(&mut self, group: &str, time: Time, result: Result<()>) {
@@ -77,18 +76,15 @@ impl Report {
         self.table.row([group.to_owned(), verdict.to_owned(), time.elapsed.as_secs().to_string(), cpu]);
     }
 
-    pub(super) fn skip(&mut self, test: &str, needs: &str) {
-        self.skips.entry(needs.to_owned()).or_default().insert(test.to_owned());
-    }
-
     /// Repeats all reasons, because CI systems may keep only the end of a long log.
     fn render(&self) -> String {
-        let skips = self.skips.iter().map(|(needs, tests)| {
-            let names: String = tests.iter().map(|test| format!("  {test}\n")).collect();
-            format!("Skipped, because they need {needs}:\n{names}")
-        });
         let reasons = self.reasons.iter().map(|reason| format!("{reason}\n"));
-        [self.table.render()].into_iter().chain(skips).chain(reasons).collect::<Vec<_>>().join("\n")
+        [self.table.render()]
+            .into_iter()
+            .chain(self.skips.paragraphs())
+            .chain(reasons)
+            .collect::<Vec<_>>()
+            .join("\n")
     }
 
     /// Prints the summary, and fails if a group has failed.
@@ -98,7 +94,7 @@ impl Report {
             let why = if self.ci { " (with CI=true, what cannot run is a failure)" } else { "" };
             bail!("failed: {}{why}", self.failed.join(", "));
         }
-        match self.skips.values().map(BTreeSet::len).sum::<usize>() + self.reasons.len() {
+        match self.skips.count() + self.reasons.len() {
             0 => println!("no group failed"),
             count => println!("no group failed; tests and groups that did not run: {count} (see above)"),
         }
@@ -117,15 +113,5 @@ mod tests {
         assert!(report.failed.is_empty() && report.render().contains("no database"));
         report.add("bpf", Time::default(), Err(CannotRun("no root".to_owned()).into()));
         assert_eq!(report.failed, ["bpf"]);
-    }
-
-    #[test]
-    fn each_skip_is_listed_once_with_its_cause() {
-        let mut report = Report::new(false);
-        for (test, needs) in [("b", "root"), ("c", "SCTP"), ("a", "root"), ("a", "root")] {
-            report.skip(test, needs);
-        }
-        let end = "Skipped, because they need SCTP:\n  c\n\nSkipped, because they need root:\n  a\n  b\n";
-        assert!(report.render().ends_with(end), "{}", report.render());
     }
 }

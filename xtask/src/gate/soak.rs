@@ -8,6 +8,7 @@ use clap::Args;
 
 use super::groups::{Gate, prepare_clusters};
 use crate::layout::Layout;
+use crate::nextest::Nextest;
 use crate::{apt, prereq};
 
 /// The variable with the duration. With it, each recovery may take only a minute.
@@ -43,14 +44,12 @@ pub fn run(layout: &Layout, args: &SoakArgs) -> Result<()> {
         .seed
         .unwrap_or_else(|| SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs());
     prereq::ensure(&[prereq::BUILD])?;
-    let skips = PathBuf::from("/dev/null");
     let gate = Gate {
-        has_programs: Default::default(),
         layout: layout.clone(),
         long: true,
         record: false,
         against: None,
-        skips,
+        runs: Nextest::new(layout)?,
     };
     prepare_clusters(&gate)?;
     eprintln!("soak with seed {seed} for {} minutes", args.minutes);

@@ -2,12 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::{Context, Result};
-use serde_json::Value;
+use anyhow::Result;
 
 use super::Fault;
 use crate::layout::Layout;
-use crate::run::{cargo, text};
+use crate::workspace::{Dependency, Package, Workspace};
 
 /// The bottom layer: all that code outside `control-plane/` may import from there.
 const COMMON: &str = "control-plane/common/";
@@ -70,28 +69,21 @@ pub type Members = BTreeMap<String, Member>;
 /// # Errors
 /// When `cargo metadata` fails.
 pub fn workspace(layout: &Layout) -> Result<Members> {
-    let mut metadata = cargo();
-    metadata.current_dir(&layout.root).args(["metadata", "--no-deps", "--format-version", "1"]);
-    parse(&serde_json::from_str(&text(&mut metadata)?)?).context("cargo metadata has an unknown shape")
+    Workspace::read(layout).map(|workspace| members(&workspace))
 }
 
-fn parse(metadata: &Value) -> Option<Members> {
-    let root = metadata["workspace_root"].as_str()?;
-    let mut members = Members::new();
-    for package in metadata["packages"].as_array()? {
-        // Dependencies of build scripts count only if they are crates of this workspace.
-        let counts = |one: &&Value| match one["kind"].as_str() {
-            None => true,
-            Some("build") => one["name"].as_str().is_some_and(|name| name.starts_with("skep-")),
-            Some(_) => false,
-        };
-        let dependencies = package["dependencies"].as_array()?.iter().filter(counts);
-        let dependencies = dependencies.filter_map(|one| one["name"].as_str().map(str::to_owned)).collect();
-        let manifest = package["manifest_path"].as_str()?.strip_prefix(root)?;
-        let folder = manifest.strip_prefix('/')?.strip_suffix("Cargo.toml")?.to_owned();
-        members.insert(package["name"].as_str()?.to_owned(), Member { folder, dependencies });
-    }
-    Some(members)
+fn members(workspace: &Workspace) -> Members {
+    // Dependencies of build scripts count only if they are crates of this workspace.
+    let counts = |one: &&Dependency| match one.kind.as_deref() {
+        None => true,
+        Some("build") => one.name.starts_with("skep-"),
+        Some(_) => false,
+    };
+    let member = |package: &Package| {
+        let dependencies = package.dependencies.iter().filter(counts).map(|one| one.name.clone()).collect();
+        (package.name.clone(), Member { folder: workspace.folder(package), dependencies })
+    };
+    workspace.packages.iter().map(member).collect()
 }
 
 /// Finds forbidden dependencies.
@@ -161,9 +153,10 @@ mod tests {
 
     #[test]
     fn dependencies_of_tests_and_build_scripts_are_ignored() {
-        let metadata = json!({"workspace_root": "/r", "packages": [{"name": "a", "manifest_path": "/r/x/a/Cargo.toml", "dependencies": [
+        let metadata = json!({"workspace_root": "/r", "packages": [{"name": "a", "manifest_path": "/r/x/a/Cargo.toml", "targets": [], "dependencies": [
             {"name": "b", "kind": "dev"}, {"name": "c", "kind": null},
             {"name": "d", "kind": "build"}, {"name": "skep-d", "kind": "build"}]}]});
-        assert_eq!(parse(&metadata), Some(members(&[("a", "x/a/", &["c", "skep-d"])])));
+        let workspace = serde_json::from_value(metadata).unwrap();
+        assert_eq!(super::members(&workspace), members(&[("a", "x/a/", &["c", "skep-d"])]));
     }
 }

@@ -1,5 +1,5 @@
 //! Checks that every library is compiled once: that cargo chooses the same features for it whether `xtask` is built alone, the
-//! programs for `cargo xtask up`, or the whole workspace with its tests.
+//! programs for `cargo xtask up`, the tests of one crate, or the whole workspace with its tests.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -51,6 +51,9 @@ pub fn check(layout: &Layout) -> Result<Vec<Fault>> {
     let whole = builds(layout, &["--workspace", "--all-targets"])?;
     let mut faults = compare(&builds(layout, &["--package", "xtask"])?, &whole);
     faults.extend(compare(&builds(layout, &["--package", "xtask-base"])?, &whole));
+    faults.extend(compare(&builds(layout, &["--package", "xtask-tools"])?, &whole));
+    // What `cargo xtask check` selects with each crate.
+    faults.extend(compare(&builds_of("test", layout, &["--package", "skep-features", "--lib"])?, &whole));
     let programs = builds(layout, &builder::dev_selection())?;
     faults.extend(compare(&programs, &whole));
     for ((library, ..), _) in programs.iter().filter(|(_, sets)| sets.len() > 1) {
@@ -65,8 +68,12 @@ pub fn check(layout: &Layout) -> Result<Vec<Fault>> {
 }
 
 fn builds(layout: &Layout, selection: &[&str]) -> Result<Builds> {
+    builds_of("build", layout, selection)
+}
+
+fn builds_of(command: &str, layout: &Layout, selection: &[&str]) -> Result<Builds> {
     let mut build = cargo();
-    build.current_dir(&layout.root).args(["build", "--locked", "-Z", "unstable-options", "--unit-graph"]);
+    build.current_dir(&layout.root).args([command, "--locked", "-Z", "unstable-options", "--unit-graph"]);
     // Allows `-Z` with a stable cargo.
     let graph = text(build.args(selection).env("RUSTC_BOOTSTRAP", "1"))?;
     let graph: Graph = serde_json::from_str(&graph).context("cargo's unit graph has an unknown shape")?;

@@ -162,7 +162,8 @@ pub fn selection(binaries: &[(&'static str, &'static str)]) -> Vec<&'static str>
 /// Those for the dynamic binaries, with features of libraries that suit all commands, so that none of them compiles a library again.
 #[must_use]
 pub fn dev_selection() -> Vec<&'static str> {
-    [selection(BINARIES), vec!["--package", "xtask-base"]].concat()
+    // The tests of `skep` look for the CNI plugin beside it.
+    [selection(BINARIES), selection(&[("skep-cni", "skep-cni")]), vec!["--package", "xtask-base"]].concat()
 }
 
 /// Flags that keep this machine's paths out of programs.

@@ -1,4 +1,4 @@
-//! Builds Skep, and installs the programs that builds and tests need. Of Skep's own code, this crate uses only `skep-base`, so an edit
+//! Builds Skep, installs the programs that builds and tests need, and runs tests. Of Skep's own code, this crate uses only `skep-base`, so an edit
 //! elsewhere does not compile it again.
 
 pub mod apt;
@@ -6,6 +6,7 @@ pub mod architecture;
 pub mod at_end;
 pub mod builder;
 pub mod cannot_run;
+pub mod check;
 pub mod conda;
 pub mod ebpf;
 pub mod file;
@@ -13,7 +14,8 @@ pub mod helm;
 pub mod json;
 pub mod kernel;
 pub mod kubectl;
-pub mod layout;
+pub mod lints;
+pub mod nextest;
 pub mod prefixes;
 pub mod prereq;
 pub mod proc;
@@ -23,3 +25,6 @@ pub mod routers;
 pub mod run;
 pub mod tools;
 pub mod ui;
+pub mod workspace;
+
+pub use xtask_start::{cache, layout};

@@ -203,7 +203,7 @@ pub const TEST: &[Prerequisite] = &[
     },
 ];
 
-/// For the emulated machines on which the package is tested.
+/// For the containers and emulated machines on which the package is tested.
 pub const MACHINES: &[Prerequisite] = &[
     OPENSSL,
     Prerequisite {

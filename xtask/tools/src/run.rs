@@ -6,24 +6,12 @@ use std::process::{Command, Output, Stdio};
 
 use anyhow::{Context, Result, bail};
 
-/// Variables that `cargo run` sets and that child processes must not inherit: another toolchain would load the wrong compiler
-/// driver, build scripts would run again, and benchmarks would get the settings of the compiler's allocator.
-const LEAKED: &[&str] =
-    &["LD_LIBRARY_PATH", "CARGO_MANIFEST_DIR", "CARGO_MANIFEST_PATH", "CARGO_PRIMARY_PACKAGE", "MALLOC_CONF"];
-
 /// A command without cargo's variables in its environment.
 #[must_use]
 pub fn command(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
-    for (name, _) in std::env::vars_os() {
-        let name = name.to_string_lossy().into_owned();
-        if LEAKED.contains(&name.as_str())
-            || name.starts_with("CARGO_PKG_")
-            || name.starts_with("CARGO_BIN_")
-            || name.starts_with("NEXTEST")
-        {
-            command.env_remove(name);
-        }
+    for (name, _) in std::env::vars_os().filter(|(name, _)| xtask_start::is_of_cargo(name)) {
+        command.env_remove(name);
     }
     command
 }

@@ -1,9 +1,20 @@
 //! Terminal output: steps with progress, and tables.
 
 use std::io::{IsTerminal, stderr};
+use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
+use anyhow::Result;
 use indicatif::{ProgressBar, ProgressStyle};
+
+/// Prints the error of a command, and returns the exit code.
+#[must_use]
+pub fn exit_code(result: Result<ExitCode>) -> ExitCode {
+    result.unwrap_or_else(|error| {
+        eprintln!("error: {error:#}");
+        ExitCode::FAILURE
+    })
+}
 
 /// A running step: a spinner with the elapsed time on a terminal, plain lines elsewhere.
 pub struct Step {

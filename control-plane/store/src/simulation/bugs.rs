@@ -7,7 +7,7 @@ use crate::{
 };
 
 macro_rules! bugs {
-    ($($group:ident { $($(#[$about:meta])+ $name:ident,)+ })+) => {
+    ($($group:ident { $($(#[$about:meta])+ $name:ident: $seed:literal,)+ })+) => {
         /// A planted bug.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub(crate) enum Bug {
@@ -16,78 +16,86 @@ macro_rules! bugs {
 
         impl Bug {
             $(pub(super) const $group: &'static [Bug] = &[$(Bug::$name),+];)+
+
+            /// The seed that is tried first. It saves the search for as long as it shows the bug.
+            pub(super) fn known_seed(self) -> u64 {
+                match self {
+                    $($(Bug::$name => $seed,)+)+
+                }
+            }
         }
     };
 }
 
+// The number is the bug's known seed. With `--no-capture`, the tests print the seed that has found each bug.
 bugs! {
     DISKS {
         /// The log acknowledges a write before it is synced.
-        AcknowledgedBeforeSync,
+        AcknowledgedBeforeSync: 1,
         /// The same with a single member.
-        LoneWriteLost,
+        LoneWriteLost: 1,
         /// A vote is only kept in memory.
-        VoteNotSynced,
+        VoteNotSynced: 1,
         /// The log's segments are removed before the checkpoint that replaces them is written.
-        LogPurgedBeforeCheckpoint,
+        LogPurgedBeforeCheckpoint: 1,
         /// Entries that were discarded are in the log again after a restart.
-        TruncationNotRecorded,
+        TruncationNotRecorded: 1,
         /// A checkpoint keeps keys that were deleted.
-        DeletionMissingInCheckpoint,
+        DeletionMissingInCheckpoint: 1,
         /// A checkpoint names an entry as applied that is not.
-        AppliedIndexAhead,
+        AppliedIndexAhead: 1,
         /// A checkpoint names too few entries as applied.
-        EntriesAppliedTwice,
+        EntriesAppliedTwice: 1,
         /// After a restart, the revisions of deletions are used again.
-        RevisionDecreases,
+        RevisionDecreases: 1,
     }
 
     CLUSTERS {
         /// A follower answers a read from its own state.
-        StaleFollowerRead,
+        StaleFollowerRead: 1,
         /// A leader answers a read without asking others whether it still leads.
-        ReadWithoutQuorum,
+        ReadWithoutQuorum: 1,
         /// A new leader answers a read before it knows what the last one has committed.
-        ReadBeforeFirstCommit,
+        ReadBeforeFirstCommit: 1,
         /// A leader that goes on after a restart answers a read before it has applied all that it has acknowledged.
-        ReadBeforeRecovery,
+        ReadBeforeRecovery: 1,
         /// A condition that does not hold is reported as success.
-        ConflictAnsweredAsSuccess,
+        ConflictAnsweredAsSuccess: 1,
         /// The leader answers a forwarded write before it is committed.
-        ForwardedWriteAnsweredEarly,
+        ForwardedWriteAnsweredEarly: 1,
         /// Writes of a leader that was deposed are accepted.
-        OldTermAccepted,
+        OldTermAccepted: 1,
         /// Remembered requests are forgotten before their authors have an answer.
-        RequestsForgottenEarly,
+        RequestsForgottenEarly: 1,
         /// A snapshot lacks the remembered requests.
-        RequestsMissingInSnapshot,
+        RequestsMissingInSnapshot: 1,
         /// A snapshot lacks the members.
-        MembershipMissingInSnapshot,
+        MembershipMissingInSnapshot: 1,
         /// An old snapshot replaces a newer state.
-        SnapshotOverNewerState,
+        SnapshotOverNewerState: 1,
         /// What a compaction does depends on the history that a member happens to have.
-        CompactionDependsOnMember,
+        CompactionDependsOnMember: 1,
         /// A machine with an empty disk is taken for the member that it was before.
-        MemberIdReused,
+        MemberIdReused: 1,
         /// A member answers the messages of another cluster.
-        OtherClusterAccepted,
+        OtherClusterAccepted: 1,
         /// A closed connection of the leader is taken for its end, without asking whether it is still there.
-        ClosedConnectionTakenForEnd,
+        ClosedConnectionTakenForEnd: 1,
     }
 
     WATCHES {
         /// A watch that has several revisions to deliver skips some.
-        WatchEventDropped,
+        WatchEventDropped: 1,
         /// A watch delivers a change of a transaction twice.
-        WatchEventDoubled,
+        WatchEventDoubled: 1,
         /// A progress report overtakes changes.
-        WatchProgressEarly,
+        WatchProgressEarly: 1,
         /// A watch of a member that lags delivers changes from before its start.
-        WatchGoesBack,
+        WatchGoesBack: 1,
         /// A slow watch goes on after the history that it has missed.
-        SlowWatchSkips,
+        SlowWatchSkips: 1,
         /// A watch that begins at the revision of a compaction misses the deletion after it.
-        DeletionMissedAfterCompaction,
+        DeletionMissedAfterCompaction: 1,
     }
 }
 

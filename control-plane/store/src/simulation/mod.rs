@@ -4,7 +4,7 @@
 //! only, so that a failure can be repeated:
 //!
 //! ```text
-//! SKEP_SEED=17 cargo nextest run -p skep-store simulation --no-capture
+//! SKEP_SEED=17 cargo xtask check store simulation_of_failing -- --no-capture
 //! ```
 //!
 //! Threads are left only where they do not matter: those of the checkpoints' database, and the one that prepares the log's next segment.

@@ -59,7 +59,7 @@ fn run_here() -> bool {
         println!("{VIOLATION}{violation}");
         let bug = name.map_or_else(String::new, |name| format!(" {BUG}={name}"));
         let command = format!(
-            "{SEED}={seed}{bug} SKEP_EVENTS=1 cargo nextest run -p skep-store simulation --no-capture"
+            "{SEED}={seed}{bug} SKEP_EVENTS=1 cargo xtask check store simulation_of_failing -- --no-capture"
         );
         panic!("{violation}\n\nThe last events:\n{}\n\nTo see all: {command}\n", outcome.trace.join("\n"));
     }
@@ -120,7 +120,8 @@ fn simulation_of_a_seed_is_the_same_each_time() {
 /// How a planted bug was found, or that it was not.
 fn find(bug: Bug) -> (Bug, Option<String>) {
     let begun = Instant::now();
-    for seed in 1..=Bug::SEEDS {
+    let others = (1..=Bug::SEEDS).filter(|seed| *seed != bug.known_seed());
+    for seed in [bug.known_seed()].into_iter().chain(others) {
         if let Some(violation) = run_child(seed, Some(bug)).violation {
             return (bug, Some(format!("seed {seed}, {:?}: {violation}", begun.elapsed())));
         }
@@ -143,17 +144,21 @@ fn find_all(bugs: &[Bug]) {
     assert!(missed.is_empty(), "not found in {} seeds: {missed:?}; found:\n{table}", Bug::SEEDS);
 }
 
-#[test]
-fn simulation_finds_bugs_on_disks() {
-    find_all(Bug::DISKS);
-}
+mod slow {
+    use super::*;
 
-#[test]
-fn simulation_finds_bugs_of_clusters() {
-    find_all(Bug::CLUSTERS);
-}
+    #[test]
+    fn simulation_finds_bugs_on_disks() {
+        find_all(Bug::DISKS);
+    }
 
-#[test]
-fn simulation_finds_bugs_of_watches() {
-    find_all(Bug::WATCHES);
+    #[test]
+    fn simulation_finds_bugs_of_clusters() {
+        find_all(Bug::CLUSTERS);
+    }
+
+    #[test]
+    fn simulation_finds_bugs_of_watches() {
+        find_all(Bug::WATCHES);
+    }
 }

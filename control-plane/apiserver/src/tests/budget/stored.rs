@@ -43,32 +43,36 @@ async fn a_claim_that_compiles_too_much_can_be_deleted() {
     assert_eq!(server.get(&path).await.code, 404);
 }
 
-#[tokio::test]
-async fn a_server_starts_with_a_definition_past_the_limits_and_deletes_it() {
-    let server = test_server().await;
-    // Compiled, they would take hundreds of gigabytes.
-    let pattern = |name: String| {
-        (name.clone(), json!({"type": "string", "pattern": name + &r"\pL{1000}".repeat(10_000)}))
-    };
-    let properties: Value = names(35).map(pattern).collect();
-    let row = server.row("customresourcedefinitions");
-    server.plant(&row, definition("Gadget", json!({"type": "object", "properties": properties}))).await;
-    server.plant(&row, widgets()).await;
-    crate::custom::tests::serve(&server.server, Arc::new(skep_cel::Rules)).await;
-    assert_eq!(server.get(WIDGETS).await.code, 200);
-    server.plant(&server.row("gadgets"), json!({"metadata": {"name": "x"}})).await;
-    let path = format!("{DEFINITIONS}/gadgets.example.com");
-    server.cost("DELETE", &path, JSON, "").await.is(200, "deletionTimestamp");
-    let gone = async {
-        while server
-            .get(&format!("{DEFINITIONS}?fieldSelector=metadata.name%3Dgadgets.example.com"))
-            .await
-            .body["items"]
-            != json!([])
-        {
-            tokio::time::sleep(Duration::from_millis(500)).await;
-        }
-    };
-    // The timeout only keeps a failing test from hanging.
-    tokio::time::timeout(Duration::from_secs(120), gone).await.unwrap();
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_server_starts_with_a_definition_past_the_limits_and_deletes_it() {
+        let server = test_server().await;
+        // Compiled, they would take hundreds of gigabytes.
+        let pattern = |name: String| {
+            (name.clone(), json!({"type": "string", "pattern": name + &r"\pL{1000}".repeat(10_000)}))
+        };
+        let properties: Value = names(35).map(pattern).collect();
+        let row = server.row("customresourcedefinitions");
+        server.plant(&row, definition("Gadget", json!({"type": "object", "properties": properties}))).await;
+        server.plant(&row, widgets()).await;
+        crate::custom::tests::serve(&server.server, Arc::new(skep_cel::Rules)).await;
+        assert_eq!(server.get(WIDGETS).await.code, 200);
+        server.plant(&server.row("gadgets"), json!({"metadata": {"name": "x"}})).await;
+        let path = format!("{DEFINITIONS}/gadgets.example.com");
+        server.cost("DELETE", &path, JSON, "").await.is(200, "deletionTimestamp");
+        let gone = async {
+            while server
+                .get(&format!("{DEFINITIONS}?fieldSelector=metadata.name%3Dgadgets.example.com"))
+                .await
+                .body["items"]
+                != json!([])
+            {
+                tokio::time::sleep(Duration::from_millis(500)).await;
+            }
+        };
+        // The timeout only keeps a failing test from hanging.
+        tokio::time::timeout(Duration::from_secs(120), gone).await.unwrap();
+    }
 }

@@ -119,35 +119,39 @@ impl<'a> Load<'a> {
     }
 }
 
-#[test]
-fn requests_succeed_while_the_agent_is_killed() -> Result<()> {
-    let cluster = TestCluster::start()?;
-    let other = another_build(&cluster)?;
-    let kills = skep_tests::sample(KILLS);
-    let load = Load::start(&cluster, MARGIN + REQUESTS_PER_KILL * kills as u64)?;
-    let (mut dead, mut last_start) = (Vec::new(), Duration::ZERO);
-    for round in 0..kills {
-        if round % 4 == 3 {
-            // This agent is killed while it replaces another build, a little later each time.
-            end_agent(&cluster, Signal::SIGTERM)?;
-            cluster.start_agent_of(&other)?;
-            thread::sleep(Duration::from_millis(round as u64 * 37 % 500));
+mod slow {
+    use super::*;
+
+    #[test]
+    fn requests_succeed_while_the_agent_is_killed() -> Result<()> {
+        let cluster = TestCluster::start()?;
+        let other = another_build(&cluster)?;
+        let kills = skep_tests::sample(KILLS);
+        let load = Load::start(&cluster, MARGIN + REQUESTS_PER_KILL * kills as u64)?;
+        let (mut dead, mut last_start) = (Vec::new(), Duration::ZERO);
+        for round in 0..kills {
+            if round % 4 == 3 {
+                // This agent is killed while it replaces another build, a little later each time.
+                end_agent(&cluster, Signal::SIGTERM)?;
+                cluster.start_agent_of(&other)?;
+                thread::sleep(Duration::from_millis(round as u64 * 37 % 500));
+            }
+            cluster.kill("skep-agent")?;
+            let from = tenth();
+            // No agent runs for most of the time, however long its start takes on a busy machine.
+            thread::sleep((last_start * 3).max(Duration::from_millis(1500)));
+            dead.push(from + 1..tenth());
+            let begun = Instant::now();
+            cluster.start_agent()?;
+            cluster.wait("the agent to be healthy", || cluster.agent_healthy())?;
+            last_start = begun.elapsed();
+            thread::sleep(Duration::from_millis(100));
         }
-        cluster.kill("skep-agent")?;
-        let from = tenth();
-        // No agent runs for most of the time, however long its start takes on a busy machine.
-        thread::sleep((last_start * 3).max(Duration::from_millis(1500)));
-        dead.push(from + 1..tenth());
-        let begun = Instant::now();
-        cluster.start_agent()?;
-        cluster.wait("the agent to be healthy", || cluster.agent_healthy())?;
-        last_start = begun.elapsed();
-        thread::sleep(Duration::from_millis(100));
+        // At least half of all requests are sent while no agent runs.
+        let (all, while_dead) = load.end(&dead)?;
+        assert!(while_dead * 2 >= all, "only {while_dead} of {all} requests were sent while no agent ran");
+        Ok(())
     }
-    // At least half of all requests are sent while no agent runs.
-    let (all, while_dead) = load.end(&dead)?;
-    assert!(while_dead * 2 >= all, "only {while_dead} of {all} requests were sent while no agent ran");
-    Ok(())
 }
 
 fn end_agent(cluster: &TestCluster, signal: Signal) -> Result<()> {

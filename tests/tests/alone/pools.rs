@@ -30,22 +30,27 @@ struct Lab<'a> {
     watcher: Watcher,
 }
 
-#[test]
-fn addresses_of_a_pool_have_one_holder_whatever_happens_to_nodes_and_servers() -> Result<()> {
-    let cluster = TestCluster::start_nodes(3)?;
-    let nodes = Nodes::deploy(&cluster.config, &cluster.layout, &cluster.api)?;
-    let lab = Lab { cluster: &cluster, nodes, watcher: Watcher::new(&cluster.config)? };
-    let families = cluster.node(1)?.ips().count();
-    assert_eq!(lab.addresses().collect::<BTreeSet<_>>().len(), 2 * families);
-    lab.addresses().try_for_each(|address| lab.is_served(address))?;
-    lab.local_keeps_the_address_of_the_client()?;
-    lab.survives_events().with_context(|| cluster.logs())?;
-    for (name, before) in [("local", &lab.nodes.local), ("cluster", &lab.nodes.cluster)] {
-        let service = cluster.api.get(&format!("/api/v1/namespaces/default/services/{name}"))?.success()?;
-        assert_eq!(addresses(&service), *before, "after restarts of the server");
+mod slow {
+    use super::*;
+
+    #[test]
+    fn addresses_of_a_pool_have_one_holder_whatever_happens_to_nodes_and_servers() -> Result<()> {
+        let cluster = TestCluster::start_nodes(3)?;
+        let nodes = Nodes::deploy(&cluster.config, &cluster.layout, &cluster.api)?;
+        let lab = Lab { cluster: &cluster, nodes, watcher: Watcher::new(&cluster.config)? };
+        let families = cluster.node(1)?.ips().count();
+        assert_eq!(lab.addresses().collect::<BTreeSet<_>>().len(), 2 * families);
+        lab.addresses().try_for_each(|address| lab.is_served(address))?;
+        lab.local_keeps_the_address_of_the_client()?;
+        lab.survives_events().with_context(|| cluster.logs())?;
+        for (name, before) in [("local", &lab.nodes.local), ("cluster", &lab.nodes.cluster)] {
+            let service =
+                cluster.api.get(&format!("/api/v1/namespaces/default/services/{name}"))?.success()?;
+            assert_eq!(addresses(&service), *before, "after restarts of the server");
+        }
+        lab.stranger_is_named()?;
+        lab.deleted_service_is_not_answered()
     }
-    lab.stranger_is_named()?;
-    lab.deleted_service_is_not_answered()
 }
 
 impl Lab<'_> {

@@ -82,36 +82,40 @@ const FAULTS: &[(&str, Fault)] = &[
     ("restart of the cluster", restart_cluster),
 ];
 
-#[test]
-fn databases_keep_their_entries_when_pods_and_processes_end() -> Result<()> {
-    let cluster = TestCluster::start()?;
-    let mut databases = vec![Database::redis(&cluster)?];
-    if is_long() {
-        databases.push(Database::postgresql(&cluster)?);
-    }
-    for database in &databases {
-        cluster.create("/apis/apps/v1/namespaces/default/statefulsets", &database.stateful_set())?;
-    }
-    for database in &databases {
-        cluster.wait_pod_ready(&database.pod())?;
-    }
-    for (round, (what, fault)) in FAULTS.iter().enumerate() {
-        for database in &databases {
-            database.run(&cluster, &database.add)?;
+mod slow {
+    use super::*;
+
+    #[test]
+    fn databases_keep_their_entries_when_pods_and_processes_end() -> Result<()> {
+        let cluster = TestCluster::start()?;
+        let mut databases = vec![Database::redis(&cluster)?];
+        if is_long() {
+            databases.push(Database::postgresql(&cluster)?);
         }
-        fault(&cluster, &databases)?;
         for database in &databases {
-            let mut count = String::new();
-            cluster.wait(&format!("an answer of {} after the {what}", database.name), || {
-                count = database.run(&cluster, &database.count).unwrap_or_default();
-                !count.is_empty()
-            })?;
-            let expected = (ENTRIES * (round + 1)).to_string();
-            assert_eq!(count.trim(), expected, "{} after the {what}", database.name);
+            cluster.create("/apis/apps/v1/namespaces/default/statefulsets", &database.stateful_set())?;
         }
+        for database in &databases {
+            cluster.wait_pod_ready(&database.pod())?;
+        }
+        for (round, (what, fault)) in FAULTS.iter().enumerate() {
+            for database in &databases {
+                database.run(&cluster, &database.add)?;
+            }
+            fault(&cluster, &databases)?;
+            for database in &databases {
+                let mut count = String::new();
+                cluster.wait(&format!("an answer of {} after the {what}", database.name), || {
+                    count = database.run(&cluster, &database.count).unwrap_or_default();
+                    !count.is_empty()
+                })?;
+                let expected = (ENTRIES * (round + 1)).to_string();
+                assert_eq!(count.trim(), expected, "{} after the {what}", database.name);
+            }
+        }
+        assert_eq!(cluster.stop(), Vec::<String>::new());
+        Ok(())
     }
-    assert_eq!(cluster.stop(), Vec::<String>::new());
-    Ok(())
 }
 
 /// Deletes the pods with their grace period: without one, a successor could start while the database still writes.

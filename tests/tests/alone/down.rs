@@ -107,7 +107,7 @@ fn clusters_that_are_created_at_once_share_nothing_and_start_again() -> Result<(
     assert_eq!(Config::existing(&cluster.config.run_dir())?, cluster.config);
 
     let mut pod = objects::pod("released", &["sleep"], "Always");
-    pod["spec"]["containers"][0]["image"] = "localhost/skep-demo:0.1.0".into();
+    pod["spec"]["containers"][0]["image"] = "localhost/skep-demo:0.4.0".into();
     cluster.create("/api/v1/namespaces/default/pods", &pod)?;
     cluster.wait_pod_ready("released")?;
     drop((removals, unmount));

@@ -133,80 +133,87 @@ fn processors(cluster: &TestCluster, pod: &str) -> Result<String> {
     Ok(list.with_context(|| output.clone())?.trim().to_owned())
 }
 
-#[test]
-fn devices_and_processors_belong_to_one_pod_at_a_time() -> Result<()> {
-    // Pods share the first processor, so a machine with a single one has none for a container alone.
-    let has_spare = !skip::unless(std::thread::available_parallelism()?.get() > 1, "two processors");
-    let policies = [
-        "--cpu-manager-policy=static",
-        "--reserved-cpus=0",
-        "--memory-manager-policy=Static",
-        "--reserved-memory=0:memory=64Mi",
-    ];
-    let flags: &[&str] = if has_spare { &policies } else { &[] };
-    let cluster = TestCluster::start_with(flags)?;
-    let data = cluster.config.agent_data(cluster.node(1)?);
-    let sockets = data.join("device-plugins");
-    let plugin = Plugin::start(&sockets)?;
-    cluster.create(PODS, &objects::pod("shares", &["sleep"], "Always"))?;
-    cluster.wait_pod_ready("shares")?;
-    let all = processors(&cluster, "shares")?;
-    wait_devices(&cluster, "2", "2")?;
-    let mut first = pod(&cluster, "first")?;
-    first["spec"]["containers"][0]["resources"]["limits"]["cpu"] = json!("1");
-    cluster.create(PODS, &first)?;
-    let first = cluster.wait_pod_ready("first")?;
-    let own = device(&cluster, "first")?;
-    let memory = if has_spare { 64 << 20 } else { 0 };
-    assert_eq!(pods_with_devices(&data.join("pod-resources/kubelet.sock"))?, [("first".to_owned(), memory)]);
+mod slow {
+    use super::*;
 
-    wait_health(&cluster, "first", GPU, "Healthy")?;
+    #[test]
+    fn devices_and_processors_belong_to_one_pod_at_a_time() -> Result<()> {
+        // Pods share the first processor, so a machine with a single one has none for a container alone.
+        let has_spare = !skip::unless(std::thread::available_parallelism()?.get() > 1, "two processors");
+        let policies = [
+            "--cpu-manager-policy=static",
+            "--reserved-cpus=0",
+            "--memory-manager-policy=Static",
+            "--reserved-memory=0:memory=64Mi",
+        ];
+        let flags: &[&str] = if has_spare { &policies } else { &[] };
+        let cluster = TestCluster::start_with(flags)?;
+        let data = cluster.config.agent_data(cluster.node(1)?);
+        let sockets = data.join("device-plugins");
+        let plugin = Plugin::start(&sockets)?;
+        cluster.create(PODS, &objects::pod("shares", &["sleep"], "Always"))?;
+        cluster.wait_pod_ready("shares")?;
+        let all = processors(&cluster, "shares")?;
+        wait_devices(&cluster, "2", "2")?;
+        let mut first = pod(&cluster, "first")?;
+        first["spec"]["containers"][0]["resources"]["limits"]["cpu"] = json!("1");
+        cluster.create(PODS, &first)?;
+        let first = cluster.wait_pod_ready("first")?;
+        let own = device(&cluster, "first")?;
+        let memory = if has_spare { 64 << 20 } else { 0 };
+        assert_eq!(
+            pods_with_devices(&data.join("pod-resources/kubelet.sock"))?,
+            [("first".to_owned(), memory)]
+        );
 
-    // The other device fails, so the next pod gets none.
-    let broken = sockets.join(if own == "a" { "b.broken" } else { "a.broken" });
-    fs::write(&broken, "")?;
-    wait_devices(&cluster, "2", "1")?;
-    cluster.create(PODS, &pod(&cluster, "refused")?)?;
-    let path = format!("{PODS}/refused");
-    cluster.wait("the pod to be rejected", || cluster.read(&path)["status"]["phase"] == "Failed")?;
-    let status = &cluster.read(&path)["status"];
-    assert_eq!(status["reason"], "UnexpectedAdmissionError", "{status:#}");
-    let message = status["message"].as_str().unwrap_or_default();
-    assert!(message.contains("unavailable for example.com/gpu. Requested: 1, Available: 0"), "{message}");
+        wait_health(&cluster, "first", GPU, "Healthy")?;
 
-    if has_spare {
-        let processor: u32 = processors(&cluster, "first")?.parse().context("one processor")?;
-        assert_ne!(processor, 0, "it is reserved");
-        cluster.wait("the other pod to leave the processor", || {
-            processors(&cluster, "shares").is_ok_and(|now| now != all && now.starts_with('0'))
-        })?;
+        // The other device fails, so the next pod gets none.
+        let broken = sockets.join(if own == "a" { "b.broken" } else { "a.broken" });
+        fs::write(&broken, "")?;
+        wait_devices(&cluster, "2", "1")?;
+        cluster.create(PODS, &pod(&cluster, "refused")?)?;
+        let path = format!("{PODS}/refused");
+        cluster.wait("the pod to be rejected", || cluster.read(&path)["status"]["phase"] == "Failed")?;
+        let status = &cluster.read(&path)["status"];
+        assert_eq!(status["reason"], "UnexpectedAdmissionError", "{status:#}");
+        let message = status["message"].as_str().unwrap_or_default();
+        assert!(message.contains("unavailable for example.com/gpu. Requested: 1, Available: 0"), "{message}");
+
+        if has_spare {
+            let processor: u32 = processors(&cluster, "first")?.parse().context("one processor")?;
+            assert_ne!(processor, 0, "it is reserved");
+            cluster.wait("the other pod to leave the processor", || {
+                processors(&cluster, "shares").is_ok_and(|now| now != all && now.starts_with('0'))
+            })?;
+        }
+
+        let driver = DriverProcess::start(&cluster, env!("CARGO_BIN_EXE_dra-driver"), DRIVER)?;
+        wait_called(&cluster, &driver, "registered true", 1)?;
+        publish_device(&cluster)?;
+        let claim = start_claiming(&cluster, &driver, "claims")?;
+        wait_health(&cluster, "claims", "claim:device", "Unknown")?;
+
+        // The next agent knows who has which device, and the plugin registers again.
+        cluster.kill("skep-agent")?;
+        cluster.start_agent()?;
+        cluster.wait("the agent", || cluster.agent_healthy())?;
+        fs::remove_file(&broken)?;
+        wait_devices(&cluster, "2", "2")?;
+        cluster.create(PODS, &pod(&cluster, "second")?)?;
+        cluster.wait_pod_ready("second")?;
+        assert_ne!(device(&cluster, "second")?, own);
+        let after = cluster.wait_pod_ready("first")?;
+        let container = |pod: &Value| pod["status"]["containerStatuses"][0]["containerID"].clone();
+        assert_eq!(container(&after), container(&first), "it was restarted");
+        wait_called(&cluster, &driver, "registered true", 2)?;
+        cluster.kubectl(&["delete", "pod", "claims"])?;
+        wait_called(&cluster, &driver, &format!("unprepare {claim}"), 1)?;
+        start_claiming(&cluster, &driver, "next")?;
+        drop(driver);
+        // It would create its directory again.
+        drop(plugin);
+        assert_eq!(cluster.stop(), Vec::<String>::new());
+        Ok(())
     }
-
-    let driver = DriverProcess::start(&cluster, env!("CARGO_BIN_EXE_dra-driver"), DRIVER)?;
-    wait_called(&cluster, &driver, "registered true", 1)?;
-    publish_device(&cluster)?;
-    let claim = start_claiming(&cluster, &driver, "claims")?;
-    wait_health(&cluster, "claims", "claim:device", "Unknown")?;
-
-    // The next agent knows who has which device, and the plugin registers again.
-    cluster.kill("skep-agent")?;
-    cluster.start_agent()?;
-    cluster.wait("the agent", || cluster.agent_healthy())?;
-    fs::remove_file(&broken)?;
-    wait_devices(&cluster, "2", "2")?;
-    cluster.create(PODS, &pod(&cluster, "second")?)?;
-    cluster.wait_pod_ready("second")?;
-    assert_ne!(device(&cluster, "second")?, own);
-    let after = cluster.wait_pod_ready("first")?;
-    let container = |pod: &Value| pod["status"]["containerStatuses"][0]["containerID"].clone();
-    assert_eq!(container(&after), container(&first), "it was restarted");
-    wait_called(&cluster, &driver, "registered true", 2)?;
-    cluster.kubectl(&["delete", "pod", "claims"])?;
-    wait_called(&cluster, &driver, &format!("unprepare {claim}"), 1)?;
-    start_claiming(&cluster, &driver, "next")?;
-    drop(driver);
-    // It would create its directory again.
-    drop(plugin);
-    assert_eq!(cluster.stop(), Vec::<String>::new());
-    Ok(())
 }

@@ -1,0 +1,71 @@
+//! The warnings of builds. `xtask/lints.sh` makes the lints a part of each build, and cargo repeats the warnings of crates that are
+//! compiled already.
+
+use std::collections::BTreeSet;
+use std::process::Command;
+
+use anyhow::{Result, ensure};
+use serde_json::Value;
+
+use crate::run::{passthrough, text};
+
+/// Runs a `cargo build`.
+///
+/// # Errors
+/// When it fails, or the lints are turned off.
+pub fn build(build: &mut Command) -> Result<()> {
+    for variable in ["RUSTC_WORKSPACE_WRAPPER", "CARGO_BUILD_RUSTC_WORKSPACE_WRAPPER"] {
+        ensure!(std::env::var_os(variable).is_none(), "{variable} turns the lints off: unset it");
+    }
+    passthrough(build)
+}
+
+/// Repeats a finished `cargo build` to read its warnings.
+///
+/// # Errors
+/// With the text of each warning, once.
+pub fn deny_warnings(build: &mut Command) -> Result<()> {
+    let messages = text(build.arg("--message-format=json"))?;
+    let messages = messages.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+    let warnings = messages.filter(|line| line["message"]["level"] == "warning");
+    let texts = warnings.map(|line| line["message"]["rendered"].as_str().unwrap_or("a warning").to_owned());
+    let texts = String::from_iter(BTreeSet::from_iter(texts));
+    ensure!(texts.is_empty(), "warnings are not allowed:\n{texts}");
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+    use crate::layout::Layout;
+    use crate::run::cargo;
+
+    #[test]
+    fn each_kind_of_target_is_linted_and_its_warnings_outlast_the_build() {
+        let files = ["build.rs", "src/lib.rs", "src/main.rs", "tests/a.rs", "examples/a.rs"];
+        for is_tested in [true, false] {
+            let dir = tempfile::tempdir().unwrap();
+            let manifest = format!(
+                "[package]\nname = 'a'\nedition = '2024'\n[lib]\ntest = {is_tested}\nbench = false\n\
+                 [[bin]]\nname = 'a'\ntest = {is_tested}\nbench = false\n[workspace]\n"
+            );
+            fs::write(dir.path().join("Cargo.toml"), manifest).unwrap();
+            for file in files.map(|file| dir.path().join(file)) {
+                fs::create_dir_all(file.parent().unwrap()).unwrap();
+                fs::write(file, "#![allow(unused)]\npub fn main() { return; }\n").unwrap();
+            }
+            let build = || {
+                let mut build = cargo();
+                build.current_dir(&dir).args(["build", "--all-targets", "--target-dir=out"]);
+                build.arg("--config").arg(Layout::find().root.join(".cargo/config.toml"));
+                build
+            };
+            for _ in 0..2 {
+                let found = deny_warnings(&mut build()).unwrap_err().to_string();
+                assert!(files.iter().all(|file| found.contains(file)), "{is_tested}: {found}");
+            }
+        }
+    }
+}
