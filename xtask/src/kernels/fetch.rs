@@ -1,4 +1,4 @@
-//! Downloads kernels of Debian's suites, and the emulator, into `target/tools`. Nothing is installed.
+//! Downloads kernels of Debian's suites, and the emulator, into the folder of tools. Nothing is installed.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -6,11 +6,12 @@ use std::process::Command;
 
 use anyhow::{Context, Result, bail};
 
+use super::derived::Derived;
 use super::table::{Kernel, LIBCRC32C, MODULES, PACKAGE, PARTS};
 use crate::apt::{self, Suite};
 use crate::architecture::Architecture;
 use crate::layout::Layout;
-use crate::run::{captured, command, which};
+use crate::run::{captured, command, text, which};
 use crate::ui::Step;
 
 /// A downloaded kernel.
@@ -21,6 +22,7 @@ pub struct KernelFiles {
     pub image: PathBuf,
     /// Modules, in the order in which they must be loaded.
     pub modules: Vec<PathBuf>,
+    _folder: Derived,
 }
 
 /// The kernel of a suite; downloads it if it is missing or `refresh` is set.
@@ -28,17 +30,12 @@ pub struct KernelFiles {
 /// # Errors
 /// When it cannot be downloaded, or has an unexpected version.
 pub fn kernel(layout: &Layout, kernel: &Kernel, refresh: bool) -> Result<KernelFiles> {
-    let dir = layout.tools().join("kernels").join(kernel.suite);
-    let fetched = match found(&dir) {
-        Some(fetched) if !refresh => fetched,
-        _ => {
-            let step = Step::begin(format!("downloading the kernel of Debian's {} suite", kernel.suite));
-            fetch(layout, kernel.suite, &dir)?;
-            let fetched = found(&dir).context("the packages lack a required file")?;
-            step.done(&fetched.release);
-            fetched
-        }
-    };
+    let name = format!("kernels/{}", kernel.suite);
+    let inputs = [&[PACKAGE], PARTS, MODULES].concat();
+    if refresh {
+        Derived::ensure(layout, &name, &inputs, |_| Ok(()))?.discard()?;
+    }
+    let fetched = files(Derived::ensure(layout, &name, &inputs, |dir| fetch(kernel.suite, dir))?)?;
     match kernel.series {
         Some(series) if !fetched.release.starts_with(&format!("{series}.")) => {
             bail!("Debian's {} suite has Linux {} and not {series}", kernel.suite, fetched.release)
@@ -51,26 +48,24 @@ fn module_file(number: usize, module: &str) -> String {
     format!("{number}-{}.ko", module.rsplit('/').next().unwrap_or(module))
 }
 
-fn found(dir: &Path) -> Option<KernelFiles> {
-    let release = fs::read_to_string(dir.join("release")).ok()?;
+fn files(folder: Derived) -> Result<KernelFiles> {
+    let dir = folder.dir();
+    let release = fs::read_to_string(dir.join("release"))
+        .with_context(|| format!("{} is incomplete: remove it", dir.display()))?;
     let modules = MODULES.iter().enumerate().map(|(number, module)| dir.join(module_file(number, module)));
-    let mut fetched = KernelFiles { release, image: dir.join("vmlinuz"), modules: modules.collect() };
-    let is_complete = fetched.modules.iter().chain([&fetched.image]).all(|file| file.is_file());
     // The file of a built-in module is empty.
-    fetched.modules.retain(|file| file.metadata().is_ok_and(|found| found.len() > 0));
-    is_complete.then_some(fetched)
+    let modules = modules.filter(|file| file.metadata().is_ok_and(|found| found.len() > 0)).collect();
+    Ok(KernelFiles { release, image: dir.join("vmlinuz"), modules, _folder: folder })
 }
 
-fn fetch(layout: &Layout, suite: &str, dir: &Path) -> Result<()> {
-    let work = layout.tools().join("kernels").join(format!("{suite}-packages"));
+fn fetch(suite: &str, dir: &Path) -> Result<()> {
+    let step = Step::begin(format!("downloading the kernel of Debian's {suite} suite"));
+    let work = dir.join("packages");
     let (lists, tree) = (work.join("apt"), work.join("tree"));
-    let _ = fs::remove_dir_all(&work);
     let packages = Suite::open(&lists, suite)?;
     for package in packages.closure(PACKAGE, PARTS)? {
         packages.unpack(&package, &tree)?;
     }
-    let _ = fs::remove_dir_all(dir);
-    fs::create_dir_all(dir)?;
     let of = ["lib/modules", "usr/lib/modules"].map(|at| tree.join(at));
     let mut releases =
         of.iter().filter_map(|at| fs::read_dir(at).ok()).flatten().flatten().map(|one| one.path());
@@ -93,16 +88,16 @@ fn fetch(layout: &Layout, suite: &str, dir: &Path) -> Result<()> {
         };
         fs::write(dir.join(module_file(number, module)), bytes)?;
     }
-    // Written last: this file marks a complete kernel.
-    fs::write(dir.join("release"), release)?;
+    fs::write(dir.join("release"), &release)?;
     fs::remove_dir_all(&work)?;
+    step.done(&release);
     Ok(())
 }
 
 /// The emulator: the machine's, or one unpacked into `root`.
 pub struct Emulator {
     program: PathBuf,
-    root: Option<PathBuf>,
+    root: Option<Derived>,
 }
 
 impl Emulator {
@@ -119,36 +114,34 @@ impl Emulator {
         if let Some(program) = which(&name) {
             return Ok(Self { program, root: None });
         }
-        let root = layout.tools().join(folder);
-        let program = root.join("usr/bin").join(name);
-        if !program.is_file() {
-            let step = Step::begin(format!("downloading {package}"));
-            let cache = layout.tools().join(format!("{folder}-packages"));
-            fs::create_dir_all(cache.join("archives/partial"))?;
-            let option = format!("Dir::Cache={}", cache.display());
-            let get = |words: &[&str]| {
-                let mut get = command("apt-get");
-                captured(get.args(["-qq", "-o", &option, "-o", "Debug::NoLocking=1"]).args(words))
-            };
-            // Includes libraries that this machine lacks.
-            let install = ["install", "--download-only", "--yes", "--no-install-recommends", package];
-            if get(&install).is_err() {
-                captured(command("apt-get").args(["update", "-qq"]))?;
-                get(&install)?;
-            }
-            apt::unpack_all(&cache.join("archives"), &root)?;
-            fs::remove_dir_all(&cache)?;
-            step.done("");
+        let release = fs::read_to_string("/etc/os-release").unwrap_or_default();
+        let unpacked = || {
+            let root = Derived::ensure(layout, folder, &[package, &release], |dir| download(package, dir))?;
+            anyhow::Ok(Self { program: root.dir().join("usr/bin").join(&name), root: Some(root) })
+        };
+        let emulator = unpacked()?;
+        if emulator.version().is_ok() {
+            return Ok(emulator);
         }
-        let emulator = Self { program, root: Some(root) };
-        captured(emulator.command().arg("--version")).context("the downloaded qemu does not run")?;
+        // It was downloaded when this machine had other libraries.
+        emulator.root.map(Derived::discard).transpose()?;
+        let emulator = unpacked()?;
+        emulator.version().with_context(|| format!("the downloaded qemu does not run: install {package}"))?;
         Ok(emulator)
+    }
+
+    /// What qemu prints about its version.
+    ///
+    /// # Errors
+    /// When it does not run.
+    pub fn version(&self) -> Result<String> {
+        text(self.command().arg("--version"))
     }
 
     /// The command of qemu, without arguments that define a machine.
     pub fn command(&self) -> Command {
         let mut qemu = command(&self.program);
-        if let Some(root) = &self.root {
+        if let Some(root) = self.root.as_ref().map(Derived::dir) {
             let libraries = ["usr/lib/x86_64-linux-gnu", "lib/x86_64-linux-gnu"].map(|at| root.join(at));
             if let Ok(path) = std::env::join_paths(&libraries) {
                 qemu.env("LD_LIBRARY_PATH", path);
@@ -160,4 +153,25 @@ impl Emulator {
         }
         qemu
     }
+}
+
+/// Unpacks a package of this machine's distribution into `root`, with the libraries that the machine lacks.
+fn download(package: &str, root: &Path) -> Result<()> {
+    let step = Step::begin(format!("downloading {package}"));
+    let cache = root.join("packages");
+    fs::create_dir_all(cache.join("archives/partial"))?;
+    let option = format!("Dir::Cache={}", cache.display());
+    let get = || {
+        let mut get = command("apt-get");
+        get.args(["-qq", "-o", &option, "-o", "Debug::NoLocking=1"]);
+        captured(get.args(["install", "--download-only", "--yes", "--no-install-recommends", package]))
+    };
+    if get().is_err() {
+        captured(command("apt-get").args(["update", "-qq"]))?;
+        get()?;
+    }
+    apt::unpack_all(&cache.join("archives"), root)?;
+    fs::remove_dir_all(&cache)?;
+    step.done("");
+    Ok(())
 }

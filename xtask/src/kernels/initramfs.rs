@@ -2,6 +2,9 @@
 //!
 //! Source: the kernel's `Documentation/driver-api/early-userspace/buffer-format.rst`.
 
+use std::path::Path;
+use std::{fs, io};
+
 /// An archive that is being written.
 #[derive(Default)]
 pub struct Archive {
@@ -21,6 +24,24 @@ impl Archive {
     /// Adds an executable file.
     pub fn file(&mut self, name: &str, content: &[u8]) {
         self.entry(name, PROGRAM, content);
+    }
+
+    /// Adds the content of a directory, with `prefix` before each name.
+    ///
+    /// # Errors
+    /// When a file cannot be read.
+    pub fn tree(&mut self, dir: &Path, prefix: &str) -> io::Result<()> {
+        for entry in fs::read_dir(dir)? {
+            let entry = entry?;
+            let name = format!("{prefix}{}", entry.file_name().to_string_lossy());
+            if entry.file_type()?.is_dir() {
+                self.directory(&name);
+                self.tree(&entry.path(), &format!("{name}/"))?;
+            } else {
+                self.file(&name, &fs::read(entry.path())?);
+            }
+        }
+        Ok(())
     }
 
     /// The complete archive.

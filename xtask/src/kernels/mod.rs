@@ -1,6 +1,7 @@
 //! `cargo xtask test kernels`: loads the eBPF object and runs the dataplane's tests on other kernels, under emulation. Each
 //! kernel boots with one static program as its `init` (`xtask/guest`), which loads all eBPF programs and runs the tests.
 
+pub(crate) mod derived;
 pub mod fetch;
 pub(crate) mod guest;
 pub mod initramfs;

@@ -13,6 +13,7 @@ use super::{Package, VERSION, folder};
 use crate::apt::Suite;
 use crate::architecture::Architecture;
 use crate::file::set_modes;
+use crate::kernels::derived::Derived;
 use crate::layout::Layout;
 use crate::oci::{self, Files, Image};
 use crate::run::{captured, command, text};
@@ -89,7 +90,7 @@ pub(super) fn archive(layout: &Layout, package: &Package) -> Result<PathBuf> {
     let tree = package.tree.with_extension("node");
     let _ = fs::remove_dir_all(&tree);
     fs::create_dir_all(&tree)?;
-    for part in [&package.tree, &debian] {
+    for part in [&package.tree, debian.dir()] {
         captured(command("cp").arg("--archive").arg(part.join(".")).arg(&tree))?;
     }
     for (path, content) in FILES {
@@ -135,15 +136,17 @@ pub(super) fn archive(layout: &Layout, package: &Package) -> Result<PathBuf> {
 }
 
 /// The folder with the files from Debian; downloads them if it is missing.
-fn debian(layout: &Layout, architecture: Architecture) -> Result<PathBuf> {
-    let root = layout.tools().join(format!("node-{}", architecture.debian));
-    if root.is_dir() {
-        return Ok(root);
-    }
+fn debian(layout: &Layout, architecture: Architecture) -> Result<Derived> {
+    let inputs = [SUITE, &format!("{PACKAGES:?}")];
+    Derived::ensure(layout, &format!("node-{}", architecture.debian), &inputs, |tree| {
+        download(architecture, tree)
+    })
+}
+
+fn download(architecture: Architecture, tree: &Path) -> Result<()> {
     let step = Step::begin(format!("downloading containerd, runc and kubectl for {}", architecture.debian));
-    let work = root.with_extension("download");
-    let _ = fs::remove_dir_all(&work);
-    let (suite, tree) = (Suite::of(&work.join("apt"), SUITE, architecture)?, work.join("tree"));
+    let work = tree.join("download");
+    let suite = Suite::of(&work.join("apt"), SUITE, architecture)?;
     for (package, programs) in PACKAGES {
         let all = work.join(package);
         suite.unpack(package, &all).with_context(|| format!("cannot download {package}"))?;
@@ -151,17 +154,15 @@ fn debian(layout: &Layout, architecture: Architecture) -> Result<PathBuf> {
         let libraries = ["usr/lib", "usr/lib64"].into_iter().filter(|_| programs.is_empty());
         let optional = libraries.chain([&*copyright]).filter(|path| all.join(path).exists());
         for path in programs.iter().copied().chain(optional) {
-            let to = place(&tree, path)?;
+            let to = place(tree, path)?;
             captured(command("cp").args(["--archive", "--no-target-directory"]).arg(all.join(path)).arg(to))?;
         }
     }
     check_containerd(&work.join("containerd"))?;
-    write(&tree, "etc/ssl/certs/ca-certificates.crt", &bundle(&work.join("ca-certificates"))?)?;
-    // Last, so that an interrupted download is repeated.
-    fs::rename(tree, &root)?;
+    write(tree, "etc/ssl/certs/ca-certificates.crt", &bundle(&work.join("ca-certificates"))?)?;
     fs::remove_dir_all(work)?;
     step.done("");
-    Ok(root)
+    Ok(())
 }
 
 /// Refuses an unpacked containerd that may ignore the logins of `registries.yaml`. The suite has only its latest version.
