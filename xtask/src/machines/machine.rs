@@ -1,4 +1,4 @@
-//! A machine under emulation, and the steps that run in it.
+//! A machine under emulation or in a container, and the steps that run in it.
 
 use std::fs;
 use std::io::{ErrorKind, Read, Write};
@@ -10,11 +10,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 
+use super::container;
 use super::image::{FILES_DISK, Image, START, run_dir};
-use super::network::Card;
+use super::network::{Card, Namespace};
+use super::system::System;
 use crate::at_end::{self, AtEnd};
 use crate::layout::Layout;
-use crate::proc::tail;
+use crate::proc::{tail, until};
 use crate::run::{captured, command};
 
 /// Time to wait for the response to a step after its time limit.
@@ -27,10 +29,11 @@ const CAPTURE: &str = "capture.pcap";
 /// A running machine, which ends when this value is dropped.
 pub struct Machine {
     name: String,
+    /// The emulator, or the parent of the container's process 1.
     child: Child,
-    /// Ends the emulator after a signal.
-    _end: AtEnd,
-    /// The machine's second serial port, for steps and their output.
+    /// Ends the machine, also after a signal.
+    end: Option<AtEnd>,
+    /// For steps and their output: the second serial port, or the container's socket.
     port: UnixStream,
     /// Received part of a line whose end is still missing.
     partial_line: Vec<u8>,
@@ -51,35 +54,62 @@ impl Machine {
         card: Option<&Card>,
         files: &Path,
     ) -> Result<Self> {
-        let dir = run_dir(&layout.target.join("machines"), name)?;
+        let dir = run_dir(layout, name)?;
         // The emulator's options do not support all characters in paths.
         std::os::unix::fs::symlink(files, dir.join("files"))?;
         fs::File::create(dir.join("kept"))?.set_len(FILES_DISK)?;
-        let mut qemu = image.hardware(&dir);
-        for disk in [&image.from_run("disk"), "files"] {
+        let mut qemu = image.hardware(&dir)?;
+        for disk in ["image/disk", "files"] {
             qemu.args(["-drive", &format!("file={disk},format=raw,if=virtio,snapshot=on")]);
         }
         qemu.args(["-drive", "file=kept,format=raw,if=virtio,cache=unsafe"]);
         qemu.args(["-chardev", "stdio,id=steps"]);
         qemu.args(["-monitor", &format!("unix:{MONITOR},server=on,wait=off")]);
-        qemu.args(["-incoming", &format!("exec:cat <{}", image.from_run("state"))]);
+        qemu.args(["-incoming", "exec:cat <image/state"]);
         if let Some(card) = card {
             qemu = card.plug_into(qemu);
         }
         let (port, emulator_port) = UnixStream::pair()?;
-        port.set_read_timeout(Some(Duration::from_millis(200)))?;
         qemu.stdin(Stdio::from(OwnedFd::from(emulator_port.try_clone()?)))
             .stdout(Stdio::from(OwnedFd::from(emulator_port)));
         qemu.stderr(fs::File::create(dir.join("emulator"))?);
         let (child, end) = at_end::spawn(&mut qemu)?;
         // Closes this process's copy of the emulator's socket, so that the connection closes when the emulator ends.
         drop(qemu);
-        let log = fs::File::create(dir.join("steps"))?;
-        let name = name.to_owned();
-        let start = Instant::now();
-        let mut machine = Self { name, child, _end: end, port, partial_line: Vec::new(), log, start, dir };
+        let mut machine = Self::new(name, child, end, port, dir)?;
         machine.await_start()?;
         Ok(machine)
+    }
+
+    /// Starts a system as the container `name`, which has neither a power switch nor a reboot. Steps find the content of the folder `files`
+    /// in `/test`.
+    pub(super) fn in_container(
+        layout: &Layout,
+        system: &System,
+        name: &str,
+        network: &Namespace,
+        files: &Path,
+    ) -> Result<Self> {
+        let dir = run_dir(layout, name)?;
+        let (port, child, end) = container::start(system, network, files, &dir)?;
+        let mut machine = Self::new(name, child, end, port, dir)?;
+        machine.await_ready()?;
+        Ok(machine)
+    }
+
+    fn new(name: &str, child: Child, end: AtEnd, port: UnixStream, dir: PathBuf) -> Result<Self> {
+        port.set_read_timeout(Some(Duration::from_millis(200)))?;
+        let (name, log) = (name.to_owned(), fs::File::create(dir.join("steps"))?);
+        Ok(Self {
+            name,
+            child,
+            end: Some(end),
+            port,
+            partial_line: Vec::new(),
+            log,
+            start: Instant::now(),
+            dir,
+        })
     }
 
     /// The name that it was started with.
@@ -88,9 +118,14 @@ impl Machine {
         &self.name
     }
 
-    fn await_start(&mut self) -> Result<()> {
+    fn await_ready(&mut self) -> Result<()> {
         let deadline = Instant::now() + START;
         while self.read_line(deadline).context("the machine did not start")? != "@ready" {}
+        Ok(())
+    }
+
+    fn await_start(&mut self) -> Result<()> {
+        self.await_ready()?;
         self.run("mount", &[], Duration::from_secs(120)).map(drop)
     }
 
@@ -207,7 +242,7 @@ impl Machine {
         Ok(())
     }
 
-    /// The next line from the serial port.
+    /// The next line from the port.
     fn read_line(&mut self, deadline: Instant) -> Result<String> {
         loop {
             if let Some(length) = self.partial_line.iter().position(|byte| *byte == b'\n') {
@@ -220,7 +255,7 @@ impl Machine {
             match self.port.read(&mut bytes) {
                 Ok(0) => {
                     let logs = ["console", "emulator"].map(|log| tail(&self.dir.join(log), 12)).join("\n");
-                    bail!("the emulator exited:\n{logs}");
+                    bail!("the machine has ended:\n{logs}");
                 }
                 Ok(length) => self.partial_line.extend_from_slice(&bytes[..length]),
                 Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {
@@ -232,7 +267,7 @@ impl Machine {
                     }
                 }
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                Err(error) => return Err(error).context("the machine's serial port"),
+                Err(error) => return Err(error).context("the machine's port"),
             }
         }
     }
@@ -264,8 +299,8 @@ impl Machine {
 
 impl Drop for Machine {
     fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        drop(self.end.take());
+        let _ = until(GRACE, || !matches!(self.child.try_wait(), Ok(None)));
         // Large, and useless without the machine.
         let _ = fs::remove_file(self.dir.join("kept"));
     }

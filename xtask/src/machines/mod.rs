@@ -1,8 +1,9 @@
-//! `cargo xtask test machines`: the package on whole machines, as users install it. Debian with systemd runs under emulation; the package
-//! is installed, and a cluster is created, used, upgraded, rebooted and removed.
+//! `cargo xtask test machines`: the package on whole machines, as users install it. Debian with systemd runs in a container or
+//! under emulation; the package is installed, and a cluster is created, used, upgraded, rebooted and removed.
 
 mod arm;
 pub(crate) mod client;
+mod container;
 mod crio;
 mod crowded;
 pub mod docker;
@@ -14,8 +15,10 @@ pub mod network;
 mod power;
 mod restore;
 mod runtimes;
+mod sctp;
 pub(crate) mod sharing;
 mod small;
+mod system;
 pub mod table;
 mod upgrade;
 mod workspace;
@@ -28,7 +31,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 
 use crate::architecture::Architecture;
-use crate::builder::Profile;
+use crate::builder::{Profile, Programs};
 use crate::cannot_run::CannotRun;
 use crate::layout::Layout;
 use crate::oci::{self, Files};
@@ -38,6 +41,8 @@ use crate::ui::Step;
 use crate::{cross, kubectl, package, prereq};
 use image::{FILES_DISK, Image, write_disk};
 use machine::Machine;
+use network::Network;
+use system::System;
 use table::{SUITES, Suite};
 
 /// A step of the tests: the function `step_NAME` of `guest/steps.sh`, which runs in a machine.
@@ -84,19 +89,65 @@ const REMOVAL: &[Check] = &[
     check("purge", "removing the package leaves nothing behind", 90),
 ];
 
+/// Without it, the step `udev` could pass in a container only because udev does nothing there.
+const UDEV_WORKS: Check = check("udev_works", "udev changes the addresses of other interfaces", 30);
 const UPGRADE: Check = check("upgrade", "an upgrade touches no container", 240);
 /// Ends when the machine has started again. Its time limit is that of a start, so `seconds` is not used.
 const REBOOT: Check = check("reboot", "a reboot", 0);
 
-/// Tests the package on a machine of one release, and SCTP, which the host's kernel may lack.
+/// Makes what does not depend on Skep's build: for [`test()`], or with `long` for [`test_releases`]. Does nothing on a host that cannot run
+/// them.
+///
+/// # Errors
+/// When something cannot be installed or downloaded, or a machine does not boot.
+pub fn prepare(layout: &Layout, long: bool) -> Result<()> {
+    if unsuitable_host().is_some() {
+        return Ok(());
+    }
+    ensure_host()?;
+    if long {
+        return SUITES.iter().try_for_each(|suite| Image::ensure(layout, suite).map(drop));
+    }
+    System::ensure(layout, &SUITES[0])?;
+    sctp::Kernel::ensure(layout).map(drop)
+}
+
+/// Tests the package in a container with the first release. Meanwhile, an emulated machine tests SCTP, which the host's kernel may lack.
 ///
 /// # Errors
 /// When a step fails on a machine, or when something cannot be built.
 pub fn test(layout: &Layout) -> Result<()> {
-    match test_releases(layout, false) {
-        Err(why) if why.is::<CannotRun>() => Err(why),
-        result => all_of([result, workspace::sctp(layout).context("SCTP")]),
+    ensure_host()?;
+    container::ensure_kernel()?;
+    // Debian's packages are fetched while Skep is built.
+    let (system, kernel, programs) = thread::scope(|scope| {
+        let system = scope.spawn(|| System::ensure(layout, &SUITES[0]));
+        let programs = scope.spawn(|| build(layout, false, Architecture::HOST));
+        let kernel = sctp::Kernel::ensure(layout);
+        (result_of(system), kernel, result_of(programs))
+    });
+    let (system, kernel, programs) = (system?, kernel?, programs?);
+    thread::scope(|scope| {
+        let sctp = scope.spawn(|| kernel.test(layout));
+        let package = in_container(layout, &system, &programs).context(SUITES[0].title);
+        all_of([package, result_of(sctp).context("SCTP")])
+    })
+}
+
+fn in_container(layout: &Layout, system: &System, programs: &[Programs]) -> Result<()> {
+    let (files, network) = (packed(layout, programs, &[])?, Network::create()?);
+    let step = Step::begin(format!("starting {} in a container", SUITES[0].title));
+    let mut machine = Machine::in_container(layout, system, "container", &network.branch(1)?, &files)?;
+    step.done("");
+    for check in [&[UDEV_WORKS], INSTALLATION, REMOVAL].into_iter().flatten() {
+        run(&mut machine, check, &[])?;
     }
+    machine.discard()?;
+    Ok(fs::remove_dir_all(files)?)
+}
+
+fn result_of<T>(thread: thread::ScopedJoinHandle<'_, Result<T>>) -> Result<T> {
+    thread.join().unwrap_or_else(|_| bail!("a thread panicked"))
 }
 
 /// Fails with the errors of all results.
@@ -106,7 +157,7 @@ fn all_of(results: impl IntoIterator<Item = Result<()>>) -> Result<()> {
     if failures.is_empty() { Ok(()) } else { bail!("{}", failures.join("\n")) }
 }
 
-/// Tests the package on a machine of one release. With `long`, tests the package that users get, with optimized programs, on all releases,
+/// Tests the package on an emulated machine of one release. With `long`, tests the package that users get, with optimized programs, on all releases,
 /// also through an upgrade and a reboot.
 ///
 /// # Errors
@@ -119,7 +170,7 @@ pub fn test_releases(layout: &Layout, long: bool) -> Result<()> {
         let files = scope.spawn(|| files_disk(layout, long, Architecture::HOST, &[]));
         let images = suites.map(|suite| Ok((suite, Image::ensure(layout, suite)?)));
         let images = images.collect::<Result<Vec<_>>>();
-        (images, files.join().unwrap_or_else(|_| bail!("a thread panicked")))
+        (images, result_of(files))
     });
     let (images, files) = (images?, files?);
     // The machines wait much of the time, so the tests take less time in parallel.
@@ -215,7 +266,7 @@ pub fn test_crio(layout: &Layout, long: bool, programs: &Path) -> Result<()> {
     crio::test(layout, long, programs)
 }
 
-/// Tests the upgrade from the last release; with `long`, to optimized programs.
+/// Tests the upgrade from the last release in containers; with `long`, to optimized programs under emulation.
 ///
 /// # Errors
 /// As [`test()`].
@@ -235,14 +286,18 @@ fn on_first_release(
     test(layout, &image, &files_disk(layout, long, Architecture::HOST, &[])?)
 }
 
+/// Why this host cannot run machines.
+fn unsuitable_host() -> Option<&'static str> {
+    if std::env::consts::ARCH != "x86_64" {
+        return Some("the machines get programs of this host, so this test runs only on x86-64");
+    }
+    (!nix::unistd::geteuid().is_root()).then_some("installing Debian for a machine needs root")
+}
+
 /// Fails if this host cannot run machines.
 fn ensure_host() -> Result<()> {
-    if std::env::consts::ARCH != "x86_64" {
-        let why = "the machines get programs of this host, so this test runs only on x86-64";
+    if let Some(why) = unsuitable_host() {
         return Err(CannotRun(why.to_owned()).into());
-    }
-    if !nix::unistd::geteuid().is_root() {
-        return Err(CannotRun("creating a machine's disk needs root".to_owned()).into());
     }
     prereq::ensure(&[prereq::MACHINES]).map_err(CannotRun::because)
 }
@@ -285,13 +340,23 @@ fn files_disk(layout: &Layout, long: bool, target: Architecture, more: &[&Path])
 
 /// Creates the folder with the content of [`files_disk`].
 fn files_tree(layout: &Layout, long: bool, target: Architecture, more: &[&Path]) -> Result<PathBuf> {
-    let profile = if long { Profile::Release } else { Profile::Tests };
+    packed(layout, &build(layout, long, target)?, more)
+}
+
+/// Builds the programs for this host and for `target`; with `long`, optimized ones.
+fn build(layout: &Layout, long: bool, target: Architecture) -> Result<Vec<Programs>> {
+    let _lock = sharing::lock(layout, "package")?;
+    cross::build_all(layout, if long { Profile::Release } else { Profile::Tests }, target)
+}
+
+/// As [`files_tree`], with programs that are built already.
+fn packed(layout: &Layout, built: &[Programs], more: &[&Path]) -> Result<PathBuf> {
     let tree = new_tree(layout, "files")?;
     let _lock = sharing::lock(layout, "package")?;
     let mut demos = Vec::new();
-    for programs in cross::build_all(layout, profile, target)? {
+    for programs in built {
         fs::copy(
-            package::deb(layout, &programs)?,
+            package::deb(layout, programs)?,
             tree.join(format!("skep-{}.deb", programs.architecture.name)),
         )?;
         demos.push(fs::read(programs.layout.bin().join("skep-demo")).context("skep-demo")?);

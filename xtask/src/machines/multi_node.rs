@@ -8,7 +8,8 @@ use anyhow::{Context, Result, bail};
 use super::image::Image;
 use super::machine::Machine;
 use super::network::Network;
-use super::{Check, check, run};
+use super::system::System;
+use super::{Check, check, result_of, run};
 use crate::layout::Layout;
 use crate::ui::Step;
 
@@ -48,13 +49,36 @@ pub(super) fn on_one_network(
     files: &Path,
     scenario: impl FnOnce(&Network, &mut [Machine]) -> Result<()>,
 ) -> Result<()> {
-    let network = Network::create(&layout.target.join("machines"))?;
-    let step = Step::begin(format!("starting {} machines", images.len()));
-    let start = |(number, image): (usize, &&Image)| {
-        let card = network.card(number)?;
-        Machine::start(layout, image, &format!("machine{number}"), Some(&card), files)
+    let start = |network: &Network, number: usize, name: &str| {
+        Machine::start(layout, images[number - 1], name, Some(&network.card(number)?), files)
     };
-    let mut machines = (1..).zip(images).map(start).collect::<Result<Vec<_>>>()?;
+    with_machines(images.len(), start, scenario)
+}
+
+/// As [`on_one_network`], with containers of one system. `files` is a folder.
+pub(super) fn in_containers(
+    layout: &Layout,
+    system: &System,
+    count: usize,
+    files: &Path,
+    scenario: impl FnOnce(&Network, &mut [Machine]) -> Result<()>,
+) -> Result<()> {
+    let start = |network: &Network, number: usize, name: &str| {
+        Machine::in_container(layout, system, name, &network.branch(number)?, files)
+    };
+    with_machines(count, start, scenario)
+}
+
+/// `start` gets the number and the name of each machine.
+fn with_machines(
+    count: usize,
+    start: impl Fn(&Network, usize, &str) -> Result<Machine>,
+    scenario: impl FnOnce(&Network, &mut [Machine]) -> Result<()>,
+) -> Result<()> {
+    let network = Network::create()?;
+    let step = Step::begin(format!("starting {count} machines"));
+    let start = |number| start(&network, number, &format!("machine{number}"));
+    let mut machines = (1..=count).map(start).collect::<Result<Vec<_>>>()?;
     step.done("");
     let result = scenario(&network, &mut machines);
     for mut machine in machines {
@@ -126,5 +150,5 @@ pub(super) fn join_arguments(output: &str) -> Result<Vec<&str>> {
 
 /// The result of a thread.
 pub(super) fn joined(thread: thread::ScopedJoinHandle<'_, Result<String>>) -> Result<()> {
-    thread.join().unwrap_or_else(|_| bail!("a thread panicked")).map(drop)
+    result_of(thread).map(drop)
 }

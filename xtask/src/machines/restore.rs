@@ -24,10 +24,11 @@ pub(super) fn test(layout: &Layout, long: bool) -> Result<()> {
     let more = [programs.join("restic"), layout.root.join("docs/backup.md")];
     let files = files_disk(layout, long, Architecture::HOST, &[&more[0], &more[1]])?;
     let dir = layout.target.join("machines");
-    let (network, buckets) = (Network::create(&dir)?, dir.join("buckets"));
+    let (network, buckets) = (Network::create()?, dir.join("buckets"));
     network.add_addresses(&["192.0.2.1/24"])?;
     let _ = fs::remove_dir_all(&buckets);
     fs::create_dir_all(buckets.join("backups"))?;
+    fs::create_dir_all(dir.join("logs"))?;
     let mut rclone = network.command(&programs.join("rclone"));
     rclone
         .args(["serve", "s3", "--config=", "--auth-key=YOUR-KEY-ID,YOUR-SECRET", "--addr", SERVER])

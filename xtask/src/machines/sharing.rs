@@ -1,5 +1,5 @@
-//! Lets several processes run machines at the same time. They share images, tools and packages, which one process at a time makes. Each
-//! has its own disks of files, logs and network namespace. Machines use no port of the host.
+//! Lets several processes run machines at the same time. They share Skep's packages, which one process at a time makes. Each has its
+//! own disks of files and logs. Machines use no port of the host.
 
 use std::{env, fs};
 

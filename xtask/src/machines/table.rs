@@ -37,7 +37,7 @@ pub struct Computer {
 
 /// On a busy host, a guest may wait for CPU time. It would then consider its timer broken without `no_timer_check`, and its clock without
 /// `tsc=reliable`.
-const KERNEL: &str =
+pub const KERNEL: &str =
     "console=ttyS0 quiet mitigations=off no_timer_check tsc=reliable audit=0 systemd.show_status=0";
 
 const PC: Computer = Computer {
@@ -111,14 +111,6 @@ pub const WITH_PODMAN: Suite = Suite {
     more: &["crun", "podman"],
     disabled: &["containerd"],
     ..plain("trixie", "Debian 13 with Podman", true)
-};
-
-/// A machine for the package of version 0.1.0.
-pub const WITH_CNI_PLUGINS: Suite = Suite {
-    name: "cni-plugins",
-    system: "cni-plugins",
-    more: &["containernetworking-plugins"],
-    ..plain("bookworm", "Debian 12 with CNI plugins", true)
 };
 
 /// A machine for the tests that start clusters from a checkout.

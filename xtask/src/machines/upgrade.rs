@@ -1,20 +1,22 @@
-//! A server and a node are upgraded by the steps of docs/upgrades.md: from the last release, and from the oldest one with a package.
+//! A server and a node are upgraded by the steps of docs/upgrades.md, from the last release, while a pod has an open connection.
 
-use std::thread;
+use std::{fs, thread};
 
 use anyhow::{Context, Result, bail};
 
 use super::image::Image;
 use super::machine::Machine;
 use super::multi_node::{
-    CONNECTIVITY, IMAGES, JOIN_COMMAND, NETWORK, NODES, ROLLOUT, SPREAD, join_arguments, joined,
-    on_one_network,
+    CONNECTIVITY, IMAGES, JOIN_COMMAND, NETWORK, NODES, ROLLOUT, SPREAD, in_containers, join_arguments,
+    joined, on_one_network,
 };
-use super::table::{SUITES, WITH_CNI_PLUGINS};
-use super::{Check, REMOVAL, UPGRADE, check, files_disk, run};
+use super::network::Network;
+use super::system::System;
+use super::table::SUITES;
+use super::{Check, REMOVAL, UPGRADE, check, container, files_tree, into_disk, run};
 use crate::architecture::Architecture;
 use crate::layout::Layout;
-use crate::released::{FIRST_PACKAGE, LAST};
+use crate::released::LAST;
 
 const INSTALL: Check = check("install", "installing the released package", 240);
 const INIT: Check = check("init", "skep init", 360);
@@ -23,27 +25,33 @@ const SECRET: Check = check("secret", "a Secret", 60);
 const REMOTE_POD: Check = check("remote_pod", "the address of a pod on the other machine", 30);
 const STREAM_BEGIN: Check = check("stream_begin", "a connection to it", 60);
 const STREAM_END: Check = check("stream_end", "the connection has survived", 120);
-const NO_PLUGINS: Check = check("no_plugins", "removing the CNI plugins that the release needed", 60);
 const NEW_KEYS: Check = check("new_keys", "replacing the cluster's keys", 480);
 const UPGRADED: Check =
     check("upgraded", "new pods run, the Secret is intact, and no problem is reported", 360);
 
-/// Starts the machines and tests them; with `long`, the new programs are optimized. The variable `SKEP_ONLY_LAST_RELEASE` omits the oldest
-/// release.
+/// Starts the machines as containers, and tests them. With `long`, they are emulated, so that the eBPF programs are also replaced on
+/// Debian's kernel, and the new programs are optimized.
 pub(super) fn test(layout: &Layout, long: bool) -> Result<()> {
-    let first = std::env::var_os("SKEP_ONLY_LAST_RELEASE").is_none().then_some((FIRST_PACKAGE, true));
-    for (release, has_plugins) in [(LAST, false)].into_iter().chain(first) {
-        eprintln!("Upgrade from {}", release.version);
-        let image = Image::ensure(layout, if has_plugins { &WITH_CNI_PLUGINS } else { &SUITES[0] })?;
-        let files = files_disk(layout, long, Architecture::HOST, &[&release.package(layout)?])?;
-        let package = release.package_name();
-        on_one_network(layout, &[&image; 2], &files, |_, machines| scenario(machines, &package, has_plugins))
-            .with_context(|| format!("the upgrade from {}", release.version))?;
+    if !long {
+        container::ensure_kernel()?;
     }
-    Ok(())
+    let files = files_tree(layout, long, Architecture::HOST, &[&LAST.package(layout)?])?;
+    let upgrade = |_: &Network, machines: &mut [Machine]| {
+        scenario(machines, &LAST.package_name()).with_context(|| format!("the upgrade from {}", LAST.version))
+    };
+    if long {
+        return on_one_network(
+            layout,
+            &[&Image::ensure(layout, &SUITES[0])?; 2],
+            &into_disk(&files)?,
+            upgrade,
+        );
+    }
+    in_containers(layout, &System::ensure(layout, &SUITES[0])?, 2, &files, upgrade)?;
+    Ok(fs::remove_dir_all(files)?)
 }
 
-fn scenario(machines: &mut [Machine], package: &str, has_plugins: bool) -> Result<()> {
+fn scenario(machines: &mut [Machine], package: &str) -> Result<()> {
     let [server, node] = machines else { bail!("expected two machines") };
     let prepare = |machine: &mut Machine, number: &str| {
         run(machine, &NETWORK, &[number])?;
@@ -69,10 +77,6 @@ fn scenario(machines: &mut [Machine], package: &str, has_plugins: bool) -> Resul
     run(node, &UPGRADE, &[])?;
     run(server, &STREAM_END, &[])?;
 
-    if has_plugins {
-        run(node, &NO_PLUGINS, &[])?;
-        run(server, &NO_PLUGINS, &[])?;
-    }
     for check in [NEW_KEYS, ROLLOUT, UPGRADED, CONNECTIVITY] {
         run(server, &check, &[])?;
     }

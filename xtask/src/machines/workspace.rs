@@ -1,4 +1,4 @@
-//! Tests of the workspace that run in a machine, because the host may have another layout of cgroups, or a kernel without SCTP.
+//! Tests of the workspace that run in a machine, because the host may have another layout of cgroups.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 
 use super::image::Image;
 use super::machine::Machine;
-use super::table::{FOR_TESTS, SUITES, Suite};
+use super::table::FOR_TESTS;
 use super::{check, into_disk, new_tree, run};
 use crate::builder::{self, Profile};
 use crate::kernels::guest::test_programs;
@@ -21,25 +21,17 @@ use crate::{file, kubectl};
 /// How many machines share the tests, if there is a CPU for each.
 const MACHINES: usize = 2;
 
-/// The program and the name of each test.
-type Tests = &'static [(&'static str, &'static str)];
-
-/// This test is marked `#[ignore]`, because the host's kernel may lack SCTP.
-const SCTP: Tests = &[("dataplane", "traffic::sctp_sockets_reach_services_and_external_servers")];
-
-/// They create, read or compare cgroups themselves. The longest come first.
-const CGROUPS: Tests = &[
-    ("clusters", "pods::resizing_changes_the_cgroups_of_pods"),
-    ("install", "without_package::node_uses_the_containerd_of_its_machine_and_leaves_other_containers_alone"),
-    ("clusters", "nodes::a_node_has_a_cgroup_that_is_removed_with_the_cluster"),
+/// They create, read or compare cgroups themselves. Each has its program and its name. The longest come first.
+const TESTS: &[(&str, &str)] = &[
+    ("clusters", "host::pods::resizing_changes_the_cgroups_of_pods"),
+    (
+        "install",
+        "without_package::slow::node_uses_the_containerd_of_its_machine_and_leaves_other_containers_alone",
+    ),
+    ("clusters", "alone::nodes::a_node_has_a_cgroup_that_is_removed_with_the_cluster"),
     ("install", "without_package::programs_without_a_package_become_a_node"),
-    ("clusters", "containerd::imported_images_run_and_are_removed_with_the_cluster"),
+    ("clusters", "alone::containerd::imported_images_run_and_are_removed_with_the_cluster"),
 ];
-
-/// Runs the test of SCTP sockets on Debian's kernel.
-pub(super) fn sctp(layout: &Layout) -> Result<()> {
-    test(layout, "sctp", &SUITES[0], SCTP, &[layout.bin().join("skep-ebpf.o")])
-}
 
 /// Runs the tests that depend on the layout of cgroups, with systemd and only cgroup v2.
 pub(super) fn cgroups(layout: &Layout) -> Result<()> {
@@ -51,18 +43,14 @@ pub(super) fn cgroups(layout: &Layout) -> Result<()> {
     for (_, program) in [builder::BINARIES, builder::STATIC].concat() {
         files.extend([layout.bin().join(program), layout.target.join(Profile::Tests.dir()).join(program)]);
     }
-    test(layout, "systemd", &FOR_TESTS, CGROUPS, &files)
-}
-
-fn test(layout: &Layout, name: &str, suite: &'static Suite, tests: Tests, files: &[PathBuf]) -> Result<()> {
-    let image = Image::ensure(layout, suite)?;
-    let disk = files_disk(layout, name, tests, files)?;
+    let image = Image::ensure(layout, &FOR_TESTS)?;
+    let disk = files_disk(layout, &files)?;
     let cpus = thread::available_parallelism().map_or(1, usize::from);
     let next = AtomicUsize::new(0);
-    in_parallel(&Vec::from_iter(1..=cpus.min(tests.len()).min(MACHINES)), |number| {
-        let mut machine = Machine::start(layout, &image, &format!("{name}-{number}"), None, &disk)?;
+    in_parallel(&Vec::from_iter(1..=cpus.min(TESTS.len()).min(MACHINES)), |number| {
+        let mut machine = Machine::start(layout, &image, &format!("systemd-{number}"), None, &disk)?;
         run(&mut machine, &check("checkout", "only cgroup v2, and the files of the tests", 120), &[])?;
-        while let Some((program, test)) = tests.get(next.fetch_add(1, Ordering::Relaxed)) {
+        while let Some((program, test)) = TESTS.get(next.fetch_add(1, Ordering::Relaxed)) {
             run(&mut machine, &check("test", test, 240), &[program, test])?;
         }
         machine.discard()
@@ -72,9 +60,9 @@ fn test(layout: &Layout, name: &str, suite: &'static Suite, tests: Tests, files:
 
 /// Builds the tests, and makes a disk with their programs and with `files`. The files keep their paths, because the paths are
 /// compiled into the tests.
-fn files_disk(layout: &Layout, name: &str, tests: Tests, files: &[PathBuf]) -> Result<PathBuf> {
+fn files_disk(layout: &Layout, files: &[PathBuf]) -> Result<PathBuf> {
     builder::build(layout, Profile::Tests)?;
-    let tree = new_tree(layout, &format!("files-{name}"))?;
+    let tree = new_tree(layout, "files-systemd")?;
     for file in files {
         let copy = tree.join("root").join(file.strip_prefix("/")?);
         fs::create_dir_all(copy.parent().unwrap_or(Path::new("/")))?;
@@ -83,9 +71,8 @@ fn files_disk(layout: &Layout, name: &str, tests: Tests, files: &[PathBuf]) -> R
             Some(_) => file::copy(file, &copy)?,
         }
     }
-    let built =
-        test_programs(&text(builder::binaries(layout, Profile::Tests)?.arg("--message-format=json"))?);
-    for (name, program) in built.iter().filter(|(name, _)| tests.iter().any(|test| test.0 == name)) {
+    let built = built_tests(layout)?;
+    for (name, program) in built.iter().filter(|(name, _)| TESTS.iter().any(|test| test.0 == name)) {
         file::strip(program, &tree.join(name))?;
     }
     fs::write(
@@ -93,4 +80,9 @@ fn files_disk(layout: &Layout, name: &str, tests: Tests, files: &[PathBuf]) -> R
         layout.target.to_str().context("the target directory's path is not UTF-8")?,
     )?;
     into_disk(&tree)
+}
+
+/// Builds the integration tests of the workspace, and returns their names and programs.
+pub(super) fn built_tests(layout: &Layout) -> Result<Vec<(String, PathBuf)>> {
+    Ok(test_programs(&text(builder::binaries(layout, Profile::Tests)?.arg("--message-format=json"))?))
 }

@@ -8,6 +8,11 @@ PATH=$PATH:/test
 PACKAGE=/test/skep-$HOSTTYPE.deb
 UNITS=(skep-containerd skep-server skep-dns skep-agent)
 
+in_container() { [ -e /run/systemd/container ]; }
+
+# Seconds between attempts. Under emulation, costly ones would leave no time for the cluster.
+if in_container; then PAUSE=0.1 LONG_PAUSE=0.2; else PAUSE=0.5 LONG_PAUSE=3; fi
+
 fail() {
     echo "$*"
     exit 1
@@ -19,7 +24,7 @@ await() {
     shift 2
     until output=$("$@" 2>&1); do
         [ $SECONDS -lt $end ] || fail "$what: not within $seconds s: $output"
-        sleep 0.5
+        sleep "$PAUSE"
     done
 }
 
@@ -128,7 +133,7 @@ step_site() {
     kubectl expose deployment site --port=80 --target-port=8080
     kubectl create ingress site --rule="$host/*=site:80" --annotation=gateway.skep.dev/acme=true
     site_answers() {
-        [[ $(curl --silent --show-error --max-time 10 --cacert /test/root.crt "https://$host") == site-* ]] || { sleep 3 && false; }
+        [[ $(curl --silent --show-error --max-time 10 --cacert /test/root.crt "https://$host") == site-* ]] || { sleep "$LONG_PAUSE" && false; }
     }
     (await 400 "the site" site_answers) || pods_failed
     # For the first trace, the agent loads eBPF programs. Under emulation, that can take longer than the plugin waits.
@@ -204,6 +209,13 @@ step_udev() {
     [ "$(addresses)" = "$before" ] || fail "udev changed hardware addresses from $before to $(addresses)"
 }
 
+step_udev_works() {
+    ip link add trial0 type veth peer name trial1
+    # The kernel has chosen the address at random (1), and then a program has set it (3).
+    await 60 "an address from udev" same "the origin of the address" 3 cat /sys/class/net/trial0/addr_assign_type
+    ip link delete trial0
+}
+
 step_networkd() {
     systemctl restart systemd-networkd
     await 90 "the uplink after a restart of systemd-networkd" /lib/systemd/systemd-networkd-wait-online --timeout=10
@@ -211,7 +223,9 @@ step_networkd() {
 
 # By the first process of each: a container that was replaced has another one. Probes start more, and end them.
 containers() {
-    find /sys/fs/cgroup/kubepods.slice -name cgroup.procs -exec cat {} + | sed 's|.*|/proc/&/status|' |
+    local root=/sys/fs/cgroup
+    [ ! -d $root/unified ] || root+=/unified
+    find $root/kubepods.slice -name cgroup.procs -exec cat {} + | sed 's|.*|/proc/&/status|' |
         { xargs grep -hs $'^NSpid:.*\t1$' || true; } | sort
 }
 
@@ -233,8 +247,6 @@ step_secret() { kubectl create secret generic kept --from-literal=note=before; }
 step_remote_pod() {
     kubectl get pods --selector app=web --field-selector spec.nodeName=machine2 --output 'jsonpath={.items[0].status.podIP} {.items[0].metadata.name}'
 }
-
-step_no_plugins() { apt-get -qq purge --yes containernetworking-plugins; }
 
 step_new_keys() {
     skep-server rotate token-key --grace-period 1s
@@ -334,10 +346,9 @@ step_new_address() {
     await 300 "a request by name" pod_shell_gets_web
 }
 
-# step_reset [PATHS]: a regular expression for further files that may stay.
 site_answers_by_http() {
     [[ $(curl --silent --show-error --max-time 10 --header 'Host: www.example.com' "http://$(ip -4 -o address show scope global |
-        awk '{ sub("/.*", "", $4); print $4; exit }')") == site-* ]] || { sleep 3 && false; }
+        awk '{ sub("/.*", "", $4); print $4; exit }')") == site-* ]] || { sleep "$LONG_PAUSE" && false; }
 }
 
 # site_manifest REPLICAS: pods with a volume behind an Ingress, in the manifests folder. kubectl would need 50 MiB.
@@ -370,7 +381,7 @@ END
 
 step_three_pods() {
     site_manifest 3
-    all_run() { [[ $(skep status) == *'4 of 4 running'* ]] || { sleep 3 && false; }; }
+    all_run() { [[ $(skep status) == *'4 of 4 running'* ]] || { sleep "$LONG_PAUSE" && false; }; }
     (await 300 "three pods and the gateway" all_run) || { skep status || true; pods_failed; }
     for _ in {1..30}; do
         site_answers_by_http || fail "the site does not answer"
@@ -400,7 +411,7 @@ manual() {
 step_backup() {
     manual 'Credentials and key' "$1"
     manual 'Snapshots in S3' "$1"
-    has_uploaded() { [[ $(skep status) == *'UTC, in s3://backups/skep'* ]] || { sleep 3 && false; }; }
+    has_uploaded() { [[ $(skep status) == *'UTC, in s3://backups/skep'* ]] || { sleep "$LONG_PAUSE" && false; }; }
     await 300 "the upload" has_uploaded
     manual 'Rehearse a restore' "$1"
     manual 'The data of volumes' "$1"
@@ -420,6 +431,7 @@ step_restore() {
     await 120 "skep status" skep status
 }
 
+# step_reset [PATHS]: a regular expression for further files that may stay.
 step_reset() {
     skep reset
     leftovers >/test/leftovers
@@ -451,13 +463,18 @@ step_network() {
     tr -d - </proc/sys/kernel/random/uuid >/etc/machine-id
     # Its directory has the name of the machine's id.
     systemctl restart systemd-journald
-    rm /etc/systemd/network/*-uplink.*
-    ip link delete uplink0
-    printf '%s\n' '[Match]' 'Type=ether' 'Kind=!*' '[Network]' "Address=$address" 'Gateway=192.0.2.1' 'DNS=192.0.2.53' \
-        >/etc/systemd/network/20-lan.network
-    networkctl reload
-    # The network card was plugged in after the machine had been saved.
-    echo 1 >/sys/bus/pci/rescan
+    if in_container; then
+        sed -i "s|^Address=.*|Address=$address|" /etc/systemd/network/*-uplink.network
+        networkctl reload
+    else
+        rm /etc/systemd/network/*-uplink.*
+        ip link delete uplink0
+        printf '%s\n' '[Match]' 'Type=ether' 'Kind=!*' '[Network]' "Address=$address" 'Gateway=192.0.2.1' 'DNS=192.0.2.53' \
+            >/etc/systemd/network/20-lan.network
+        networkctl reload
+        # The network card was plugged in after the machine had been saved.
+        echo 1 >/sys/bus/pci/rescan
+    fi
     has_address() { ip -brief address | grep -q " $address "; }
     await 90 "the address $address" has_address
 }
@@ -967,15 +984,19 @@ step_client() {
     xargs --null --arg-file /test/command env 2>&1 | tee "/kept/$1" | sed -nuE 's/^ *STEP: ([^@]{1,40}).*/@note \1/p' || tail "/kept/$1"
 }
 
-# Writes logs to the third disk.
+# Writes logs to the third disk, or to its file on the host.
 step_logs() {
     mkdir -p /kept
     journalctl --merge --no-pager >/kept/journal
     { kubectl get all,events --all-namespaces --output wide; kubectl describe nodes; } >/kept/cluster 2>&1 || true
     list_state >/kept/state 2>&1 || true
     cp -r /var/log/pods /run/skep/containerd.toml /etc/skep /kept/ 2>/dev/null || true
-    tar -cf /dev/vdc -C /kept .
-    blockdev --flushbufs /dev/vdc
+    if in_container; then
+        tar -cf /host/kept -C /kept .
+    else
+        tar -cf /dev/vdc -C /kept .
+        blockdev --flushbufs /dev/vdc
+    fi
 }
 
 "step_$1" "${@:2}"
