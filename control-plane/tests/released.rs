@@ -4,9 +4,9 @@
 //!
 //! | file | content |
 //! |---|---|
-//! | `server/` | the data directory of a stopped server |
+//! | `server/` | the data directory of a stopped server; only its keys in an archive that is only restored |
 //! | `cluster.snapshot` | a snapshot of that server, in some archives |
-//! | `encrypted.snapshot`, `backup.key` | an encrypted snapshot and its key, since 0.3.0 |
+//! | `encrypted.snapshot`, `backup.key` | an encrypted snapshot and its key, in one archive of each release since 0.3.0 |
 //! | `manifests/` | the manifests folder of that server, since 0.3.0 |
 //! | `objects.yaml` | the manifests that were applied |
 //! | `expected.json` | a list of objects as that server returned them, without `managedFields` |
@@ -52,6 +52,9 @@ cases! {
     data_of_0_3_0_opens: "19c35eac", Start, 24;
     a_snapshot_of_0_3_0_is_restored: "19c35eac", Restore, 24;
     an_encrypted_snapshot_of_0_3_0_is_restored: "19c35eac", Decrypt, 24;
+    data_of_0_4_0_opens: "40428a6c", Start, 24;
+    a_snapshot_of_0_4_0_is_restored: "40428a6c", Restore, 24;
+    an_encrypted_snapshot_of_0_4_0_is_restored: "40428a6c-encrypted", Decrypt, 24;
 }
 
 fn program(arguments: &[&str], data_dir: &Path) -> Command {

@@ -1,4 +1,4 @@
-//! Programs of earlier releases, which are built from the repository's history, without optimization.
+//! Programs of the last release, which are built from the repository's history, without optimization.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -16,11 +16,7 @@ pub(crate) struct Release {
 }
 
 /// The last release.
-pub(crate) const LAST: Release = Release { version: "0.3.0", commit: "19c35eac" };
-/// The last release with an earlier version of Kubernetes.
-const FORMER_KUBERNETES: Release = Release { version: "0.2.0", commit: "c648a923" };
-/// The oldest release with a package.
-pub(crate) const FIRST_PACKAGE: Release = Release { version: "0.1.0", commit: "2f58f2da" };
+pub(crate) const LAST: Release = Release { version: "0.4.0", commit: "40428a6c" };
 
 impl Release {
     /// The file name of its Debian package.
@@ -40,12 +36,9 @@ impl Release {
     }
 }
 
-/// The variables that give the upgrade tests of `skep-server` their released programs.
-pub(crate) fn servers(layout: &Layout) -> Result<[(&'static str, String); 2]> {
-    Ok([
-        ("SKEP_RELEASED_SERVER", LAST.server(layout)?),
-        ("SKEP_FORMER_KUBERNETES_SERVER", FORMER_KUBERNETES.server(layout)?),
-    ])
+/// The variable that gives the upgrade test of `skep-server` its released program.
+pub(crate) fn servers(layout: &Layout) -> Result<[(&'static str, String); 1]> {
+    Ok([("SKEP_RELEASED_SERVER", LAST.server(layout)?)])
 }
 
 /// A file that cargo with these arguments writes into the target directory of a commit. It is built once.
@@ -88,11 +81,14 @@ mod tests {
         let mut versions = changelog.lines().filter_map(|line| line.strip_prefix("## ")?.split(' ').next());
         let previous = versions.find(|listed| *listed != env!("CARGO_PKG_VERSION"));
         assert_eq!(previous, Some(version), "set LAST to the previous release of the changelog");
+        let name = version.replace('.', "_");
         for (path, text) in [
-            ("tests/reference/released.tsv", format!("# Names that were added in {version}.")),
-            ("tests/reference/released.tsv", format!("localhost/skep-pause:{version}")),
+            ("tests/reference/released.tsv", format!("the manual of {version} ")),
+            ("tests/reference/released.tsv", format!("localhost/skep-demo:{version}")),
             ("control-plane/tests/released.rs", format!("{commit:?}, Start")),
-            ("control-plane/tests/released.rs", format!("{commit:?}, Decrypt")),
+            ("control-plane/tests/released.rs", format!("a_snapshot_of_{name}_is_restored")),
+            ("control-plane/tests/released.rs", format!("an_encrypted_snapshot_of_{name}_is_restored")),
+            ("node-agent/dataplane/tests/released.rs", format!("skep-ebpf-{version}.o")),
         ] {
             assert!(read(path).contains(&text), "add the release {version} to {path}, which lacks `{text}`");
         }

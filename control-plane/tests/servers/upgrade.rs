@@ -13,8 +13,6 @@ use tokio::task::JoinSet;
 const WRITERS: usize = 4;
 /// The last object that is written.
 const END: &str = "end";
-/// A kind that Kubernetes 1.37 has added.
-const NEW_KIND: &str = "/apis/certificates.k8s.io/v1/clustertrustbundles";
 
 struct Load {
     /// A client of each server, which is locked during the server's upgrade.
@@ -95,18 +93,7 @@ impl Server {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the server of the last release: run `cargo xtask test server-upgrade`"]
 async fn three_servers_are_upgraded_without_a_failed_request_or_a_lost_write() {
-    upgrade("SKEP_RELEASED_SERVER", 200).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs the server of an earlier release: run `cargo xtask test server-upgrade`"]
-async fn servers_of_the_former_kubernetes_serve_new_kinds_when_the_last_one_is_upgraded() {
-    upgrade("SKEP_FORMER_KUBERNETES_SERVER", 404).await;
-}
-
-/// Upgrades from the program that `variable` names. Until the last server is upgraded, [`NEW_KIND`] must answer with `status_meanwhile`.
-async fn upgrade(variable: &str, status_meanwhile: u16) {
-    let released = std::env::var_os(variable).expect("run `cargo xtask test server-upgrade`");
+    let released = std::env::var_os("SKEP_RELEASED_SERVER").expect("run `cargo xtask test server-upgrade`");
     let dir = tempfile::tempdir().unwrap();
     let mut servers = ["one", "two", "three"]
         .map(|name| Server { program: PathBuf::from(&released), ..Server::new(dir.path().join(name)) });
@@ -117,7 +104,6 @@ async fn upgrade(variable: &str, status_meanwhile: u16) {
     one.start().await;
     two.join(one).await;
     three.join(one).await;
-    let lacks_settings = one.status(skep_settings::PATH).await == 404;
     let admin = one.admin();
     create(&admin, &Collection::core("namespaces"), json!({"metadata": {"name": "load"}})).await;
     // A controller publishes the CA there.
@@ -131,26 +117,18 @@ async fn upgrade(variable: &str, status_meanwhile: u16) {
     let load = Arc::new(Load { clients, writes: AtomicUsize::new(0), is_over: AtomicBool::new(false) });
     let watch = tokio::spawn(load.clone().watch(before.revision));
     let mut writers: JoinSet<_> = (0..WRITERS).map(|writer| load.clone().write(writer)).collect();
-    for at in 0..3 {
+    for (server, client) in servers.iter_mut().zip(&load.clients) {
         load.goes_on(&mut writers).await;
-        let mut client = load.clients[at].write().await;
-        servers[at].stop().await;
+        let mut client = client.write().await;
+        server.stop().await;
         load.goes_on(&mut writers).await;
-        // The stopped server is still a member with the former version.
-        for upgraded in &servers[..at] {
-            assert_eq!(upgraded.status(NEW_KIND).await, status_meanwhile);
-        }
-        servers[at].program = PROGRAM.into();
-        servers[at].start().await;
-        until("the server is ready", async || servers[at].status("/readyz").await == 200).await;
-        assert_eq!(
-            servers[at].change(json!({})).await.err().map(|status| status.code),
-            (lacks_settings && at < 2).then_some(409)
-        );
-        *client = servers[at].admin();
+        server.program = PROGRAM.into();
+        server.start().await;
+        until("the server is ready", async || server.status("/readyz").await == 200).await;
+        server.change(json!({})).await.unwrap();
+        *client = server.admin();
     }
     for server in &servers {
-        until("the new kind is served", async || server.status(NEW_KIND).await == 200).await;
         assert_eq!(server.setting("load-balancer").await, "nodes");
     }
     load.goes_on(&mut writers).await;

@@ -22,14 +22,13 @@ pub use skep_machine::PAUSE_IMAGE;
 pub const DEMO_IMAGE: &str = concat!("localhost/skep-demo:", env!("CARGO_PKG_VERSION"));
 /// Reference of the gateway's image, as the server of this version names it.
 const GATEWAY_IMAGE: &str = concat!("localhost/skep-gateway:", env!("CARGO_PKG_VERSION"));
-/// The tags that releases gave the pause and demo images. Manifests and settings name them, so they stay.
-const RELEASED_TAGS: [&str; 3] = ["0.1.0", "0.2.0", "0.3.0"];
+/// The tag that the last release gave the pause and demo images. Its manual and its settings name that tag.
+const RELEASED_TAG: &str = "0.4.0";
 
-/// The current reference of the pause or demo image, and those of releases.
+/// The current reference of the pause or demo image, and that of the last release.
 fn references(current: &str) -> Vec<String> {
     let repository = current.trim_end_matches(|c| c != ':');
-    let released = RELEASED_TAGS.iter().map(|tag| format!("{repository}{tag}"));
-    [current.to_owned()].into_iter().chain(released.filter(|reference| reference != current)).collect()
+    vec![current.to_owned(), format!("{repository}{RELEASED_TAG}")]
 }
 
 /// Directory with the registry mirrors of a node's containerd, which reads them at each pull.
