@@ -12,12 +12,8 @@ pub struct Config {
     pub service_cidr: Ipv4Net,
     /// The node's own IPv4 address, network byte order; zero without one.
     pub node_addr: u32,
-    /// Index of the uplink, for programs of the first release, which supports one uplink. Later agents keep the value:
-    /// those programs run until an upgrade has replaced them, and again after a downgrade. Later programs read
-    /// `UPLINKS`.
-    pub uplink_ifindex: u32,
-    /// Bytes before the IP header on that uplink, for the same programs.
-    pub uplink_l2_len: u32,
+    /// Unused.
+    pub reserved: [u32; 2],
     /// Lowest port or ICMP identifier for SNAT, machine order.
     pub snat_port_min: u16,
     /// Highest port for SNAT, inclusive, machine order.

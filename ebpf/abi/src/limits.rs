@@ -72,8 +72,6 @@ pub const STREAMS: u32 = 32_768;
 pub const EDGES: u32 = 16_384;
 /// `EVENTS`: bytes of the ring buffer.
 pub const EVENTS: u32 = 1 << 20;
-/// `HTTP_MESSAGES`: bytes of a ring buffer that only the programs of version 0.3 and earlier write to.
-pub const HTTP_MESSAGES: u32 = 1 << 19;
 /// `SEGMENTS`: bytes of the ring buffer, for about 30,000 short segments.
 pub const SEGMENTS: u32 = 4 << 20;
 /// `FOLLOWED`: connections of the pods whose calls are counted.

@@ -10,9 +10,9 @@ pub struct LocalEndpoint {
     pub ifindex: u32,
     /// Bits of [`endpoint_flags`].
     pub flags: u32,
-    /// MAC address of the pod's side, which frames to the pod get; all zero, as from older agents, leaves theirs.
+    /// MAC address of the pod's side, which frames to the pod get; all zero leaves theirs.
     pub mac: [u16; 3],
-    /// The ID that the pod's network namespace has in the node's, plus one; zero if it is not known, as from older agents.
+    /// The ID that the pod's network namespace has in the node's, plus one; zero if it is not known.
     pub namespace: u16,
 }
 

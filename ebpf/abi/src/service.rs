@@ -30,7 +30,7 @@ impl ServiceKey {
     }
 
     /// The key of the entry for an address that has front ends, by which their absence at other ports is recognized.
-    /// Its value has no meaning. Agents of older versions write no such entries, and remove them.
+    /// Its value has no meaning.
     #[inline(always)]
     pub const fn of_address(addr: Addr) -> Self {
         Self::new(addr, 0, 0)

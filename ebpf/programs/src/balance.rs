@@ -120,7 +120,7 @@ pub(crate) fn shared_front_end(addr: &Addr, port: u16, protocol: u8) -> u32 {
 pub(crate) fn is_local_backend(service: u32, addr: &Addr, port: u16) -> bool {
     // SAFETY: as in `front_end_at`.
     let id = unsafe { LOCAL_BACKENDS.get(Backend::local_key(*addr, port, service)) };
-    // Older agents leave that map as it is.
+    // The agent updates the two maps one after the other.
     id.is_some_and(|id| backend(*id, service).is_some())
 }
 

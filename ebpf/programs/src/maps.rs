@@ -208,10 +208,6 @@ pub(crate) static ANSWER: PerCpuArray<Answer> = PerCpuArray::with_max_entries(1,
 #[map]
 pub(crate) static NEW_FRAGMENT: PerCpuArray<HeldFragment> = PerCpuArray::with_max_entries(1, 0);
 
-/// No program uses it. Its name is released, and the programs of an earlier version write to it until they are replaced.
-#[map]
-static HTTP_MESSAGES: RingBuf = RingBuf::with_byte_size(limits::HTTP_MESSAGES, 0);
-
 /// Number of segments of HTTP/1 for which `SEGMENTS` had no room.
 #[map]
 pub(crate) static HTTP_OMITTED: Array<u64> = Array::with_max_entries(1, 0);

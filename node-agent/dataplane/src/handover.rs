@@ -249,8 +249,7 @@ fn remove(pins: &Pins) -> Result<()> {
     failures.into_iter().next().map_or(Ok(()), Err)
 }
 
-/// Whether the name of a link has the number of an interface or cgroup: that of a pod, or of an uplink that is not the
-/// main one.
+/// Whether the name of a link has the number of an interface or cgroup: that of a pod, or of an uplink.
 fn is_numbered(link: &Path) -> bool {
     let name = link.file_name().unwrap_or_default().as_encoded_bytes();
     let number = name.split(|byte| *byte == b'_').nth(1).and_then(|part| part.first());

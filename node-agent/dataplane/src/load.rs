@@ -19,7 +19,7 @@ use crate::handover::OlderLayouts;
 use crate::maps::Maps;
 use crate::pins::{AttachPoint, Direction, HOOKS, Hook, MAPS, Pins, file, open_pin, replace_pin, unpin};
 use crate::report::OpenReport;
-use crate::{edges, kernel_config, local_endpoints, map_scale, net, pod_hooks, programs, uplinks};
+use crate::{edges, kernel_config, map_scale, net, pod_hooks, programs, segments, uplinks};
 
 /// The eBPF object. Its file stays open, so that the same programs can be loaded again after a package has replaced the file.
 #[derive(Debug)]
@@ -64,7 +64,7 @@ pub(crate) fn open(pins: &Pins, config: &Config, object: &mut Object) -> Result<
         report.programs_adopted = HOOKS.len();
     } else {
         load(pins, &object, sizes)?;
-        remove_unknown_programs(pins)?;
+        remove_unknown_pins(pins)?;
         report.programs_loaded = HOOKS.len();
     }
     let mut maps = Maps::open(pins)?;
@@ -77,15 +77,13 @@ pub(crate) fn open(pins: &Pins, config: &Config, object: &mut Object) -> Result<
     let mut desired = skep_abi::Config {
         tunnel_addr: found.tunnel_addr,
         tunnel_addr6: found.tunnel_addr6,
-        uplink_ifindex: found.uplink_ifindex,
-        uplink_l2_len: found.uplink_l2_len,
         ..kernel_config::of(config)
     };
     let kept = kernel_config::FORWARDING | flags::POLICIES | flags::TUNNEL_FOR_NODES | flags::TUNNEL_PORT;
     desired.flags |= found.flags & (kept | flags::POOL_ADDRESSES | flags::ADDED_POD_RANGES);
     desired.flags |= found.flags & flags::ENCRYPTED;
     if report.maps_created == 0 {
-        // The maps that it refers to are complete: older agents, which do not write them, clear the flag.
+        // The maps that it refers to are complete, unless one of them is new.
         desired.flags |= found.flags & flags::ONLY_PODS;
     }
     if found != desired {
@@ -197,13 +195,16 @@ fn load(pins: &Pins, object: &[u8], sizes: map_scale::MapSizes) -> Result<()> {
     loaded.into_iter().try_for_each(|(hook, fd)| replace_pin(&fd, &pins.program(hook.program)))
 }
 
-/// Removes the pins of programs that this object does not have.
-fn remove_unknown_programs(pins: &Pins) -> Result<()> {
-    let dir = pins.program("");
-    for entry in fs::read_dir(&dir).map_err(file("cannot list", &dir))? {
-        let entry = entry.map_err(file("cannot list", &dir))?;
-        if !HOOKS.iter().any(|h| entry.file_name() == h.program) {
-            unpin(&entry.path())?;
+/// Removes the pins of programs and maps that this object does not have. The kernel frees them when no link needs them any more.
+fn remove_unknown_pins(pins: &Pins) -> Result<()> {
+    let programs: Vec<&str> = HOOKS.iter().map(|hook| hook.program).collect();
+    let maps: Vec<&str> = MAPS.iter().copied().chain(segments::OWN_MAPS.map(|(name, _)| name)).collect();
+    for (dir, known) in [(pins.program(""), programs), (pins.map(""), maps)] {
+        for entry in fs::read_dir(&dir).map_err(file("cannot list", &dir))? {
+            let entry = entry.map_err(file("cannot list", &dir))?;
+            if !known.iter().any(|name| entry.file_name() == *name) {
+                unpin(&entry.path())?;
+            }
         }
     }
     Ok(())
@@ -257,13 +258,11 @@ fn node_links(pins: &Pins, config: &Config, tunnel: u32, report: &mut OpenReport
 
 /// Updates the links of existing pods to the new programs. Pods whose interface is gone are detached later by the
 /// agent.
-fn pod_links(pins: &Pins, config: &Config, maps: &mut Maps) -> Result<()> {
-    for (ifindex, record) in maps.pods()? {
+fn pod_links(pins: &Pins, config: &Config, maps: &Maps) -> Result<()> {
+    for (ifindex, _) in maps.pods()? {
         if net::interface_name(ifindex).is_none() {
             continue;
         }
-        // Before the links are updated: older agents do not write the namespace, and the new programs need it for open connections.
-        local_endpoints::set_namespace(maps, ifindex, &record)?;
         if let Err(error) = pod_hooks::attach(pins, config, ifindex, false) {
             // The interface may have been removed in the meantime.
             if net::interface_name(ifindex).is_some() {

@@ -14,7 +14,7 @@ use crate::tables::{Tables, Write};
 
 const NAME: &str = "LOCAL_BACKENDS";
 
-/// The map, and a copy of its entries. Separate from [`Maps`], since older pins lack it.
+/// The map, and a copy of its entries.
 pub(crate) struct LocalBackends {
     map: HashMap<MapData, Raw<Backend>, u32>,
     known: BTreeMap<Backend, u32>,

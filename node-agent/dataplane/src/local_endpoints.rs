@@ -28,12 +28,6 @@ pub(crate) fn namespace(ifindex: u32) -> Result<u16> {
     Ok(id.and_then(|id| u16::try_from(id + 1).ok()).unwrap_or(0))
 }
 
-/// Writes [`LocalEndpoint::namespace`] for the addresses of a pod.
-pub(crate) fn set_namespace(maps: &mut Maps, ifindex: u32, record: &PodRecord) -> Result<()> {
-    let namespace = namespace(ifindex)?;
-    update(maps, ifindex, record, |endpoint| LocalEndpoint { namespace, ..endpoint }).map(drop)
-}
-
 /// Sets or clears one of [`endpoint_flags`] for the addresses of a pod; returns whether that changed any.
 pub(crate) fn set_flag(
     maps: &mut Maps,

@@ -49,7 +49,7 @@ pub(crate) fn map_error(name: &'static str) -> impl FnOnce(MapError) -> Error {
     move |source| Error::Map { name, source }
 }
 
-/// The maps that tell for which sockets Services are translated. Separate from [`Maps`], since older pins lack them.
+/// The maps that tell for which sockets Services are translated.
 pub(crate) struct ScopeMaps {
     namespaces: HashMap<MapData, u64, u32>,
     packet_clients: HashMap<MapData, u64, u32>,

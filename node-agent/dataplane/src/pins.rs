@@ -56,7 +56,6 @@ pub(crate) const MAPS: &[&str] = &[
     "EDGES",
     "EVENTS",
     "OMITTED",
-    "HTTP_MESSAGES",
     "HTTP_OMITTED",
 ];
 
@@ -244,7 +243,7 @@ impl Pins {
         link.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(HTTP_LINK.as_bytes()))
     }
 
-    /// The link of a hook on an uplink that is not the main one, whose link is [`Self::node_link`].
+    /// The link of a hook on an uplink.
     pub(crate) fn uplink_link(&self, ifindex: u32, direction: Direction) -> PathBuf {
         self.links().join(format!("uplink_{ifindex}_{}", direction.name()))
     }
@@ -341,13 +340,6 @@ pub(crate) fn unpin(at: &Path) -> Result<bool> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn names_of_released_maps_and_programs_are_kept() {
-        use skep_reference::released::check_names;
-        check_names("map", "dataplane", MAPS.iter().copied());
-        check_names("program", "dataplane", HOOKS.iter().chain(CALL_HOOKS).map(|hook| hook.program));
-    }
 
     #[test]
     fn node_names_map_to_unique_paths_without_dots() {

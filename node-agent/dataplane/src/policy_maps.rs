@@ -1,4 +1,4 @@
-//! Typed handles on the maps of network policies. Separate from [`crate::maps::Maps`], since older pins lack them.
+//! Typed handles on the maps of network policies.
 
 use std::collections::BTreeMap;
 

@@ -28,22 +28,19 @@ pub enum Observation {
 }
 
 /// The maps that only these programs use, with their sizes. The first two are shared with the programs of other versions.
-const OWN_MAPS: [(&str, u32); 5] = [
+pub(crate) const OWN_MAPS: [(&str, u32); 5] = [
     ("SEGMENTS", limits::SEGMENTS),
     ("SEGMENTS_LOST", 1),
     ("FOLLOWED", limits::FOLLOWED),
     ("HINTS", limits::HINTS),
     ("TURNS", limits::TURNS),
 ];
-/// The map in which version 0.3 has its connections. Its agent would take over any map with this name.
-const EARLIER_MAP: &str = "OBSERVED";
 /// Skipping fewer bytes than this is not worth a system call.
 const WORTH_SKIPPING: u32 = 32 << 10;
 
-/// Removes the pins of these maps, and that of the earlier version.
+/// Removes the pins of these maps.
 fn unpin_maps(pins: &Pins, maps: &[(&str, u32)]) -> Result<()> {
-    let mut names = maps.iter().map(|(name, _)| *name).chain([EARLIER_MAP]);
-    names.try_for_each(|name| unpin(&pins.map(name)).map(drop))
+    maps.iter().try_for_each(|(name, _)| unpin(&pins.map(name)).map(drop))
 }
 
 /// Loads and pins the programs. What those of another object know of connections is dropped, so its shape may change with any version.

@@ -19,8 +19,8 @@ use crate::tables::{Tables, Write};
 pub(crate) struct NewAddresses(BTreeSet<Addr>);
 
 impl NewAddresses {
-    /// Compares the entries with `tables`, the front ends in the map: an older agent changes those alone. Removes entries
-    /// of other addresses.
+    /// Compares the entries with `tables`, the front ends in the map, because an agent may have been killed between
+    /// their updates. Removes entries of other addresses.
     pub(crate) fn find(pins: &Pins, maps: &mut Maps, tables: &Tables) -> Result<Self> {
         let mut known = BTreeSet::new();
         batch::for_each::<ServiceKey, Service>(pins, "SERVICES", |key, _| {

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::path::{Path, PathBuf};
 
 use skep_abi::packet::ETH_LEN;
 
@@ -11,7 +10,7 @@ use crate::attach::{self, Attached};
 use crate::config::{Config, Uplink, Uplinks, XdpMode};
 use crate::error::{Error, Result};
 use crate::maps::Maps;
-use crate::pins::{AttachPoint, Direction, HOOKS, Hook, Pins, file};
+use crate::pins::{AttachPoint, HOOKS, Hook, Pins, file};
 use crate::report::OpenReport;
 use crate::{net, sys};
 
@@ -49,11 +48,11 @@ pub(crate) fn sync(
     desired: &Uplinks,
     report: &mut OpenReport,
 ) -> Result<()> {
-    let mut first = desired.main.map_or(Ok(()), |main| name_links(pins, main));
+    let mut first = number_links(pins);
     for uplink in &desired.all {
         // The entry goes first: with a program but no entry, replies to pods would reach the host, which resets them.
         let result = maps.set_uplink(uplink.ifindex, uplink.into());
-        let result = result.and_then(|()| attach(pins, config, uplink.ifindex, desired.main, report));
+        let result = result.and_then(|()| attach(pins, config, uplink.ifindex, report));
         // The interface may have been removed in the meantime.
         if result.is_err() && net::interface_name(uplink.ifindex).is_some() {
             first = first.and(result);
@@ -70,46 +69,24 @@ pub(crate) fn sync(
     first
 }
 
-/// Renames the pins of links so that those of the main uplink have the names of version 0.1.0, which has one uplink.
-/// After a downgrade its agent finds these links and replaces their programs, instead of attaching its own beside them.
-fn name_links(pins: &Pins, main: u32) -> Result<()> {
+/// Adds the interface's index to the names of the links that version 0.4 has pinned for the main uplink. That version finds them under
+/// both names.
+fn number_links(pins: &Pins) -> Result<()> {
     for hook in HOOKS {
         let AttachPoint::Uplink(direction) = hook.point else { continue };
-        let (main_link, numbered) = (pins.node_link(hook), pins.uplink_link(main, direction));
-        match attach::ifindex(&main_link)? {
-            // Version 0.1.0 may have attached a second link to an interface that has become the main uplink.
-            Some(ifindex) if ifindex == main => attach::remove_link(&numbered).map(drop)?,
-            Some(other) => rename(&main_link, &pins.uplink_link(other, direction))?,
-            None => {}
-        }
-        if numbered.exists() {
-            rename(&numbered, &main_link)?;
+        let unnumbered = pins.node_link(hook);
+        if let Some(ifindex) = attach::ifindex(&unnumbered)? {
+            let numbered = pins.uplink_link(ifindex, direction);
+            fs::rename(&unnumbered, &numbered).map_err(file("cannot rename to", &numbered))?;
         }
     }
     Ok(())
 }
 
-fn rename(from: &Path, to: &Path) -> Result<()> {
-    fs::rename(from, to).map_err(file("cannot rename to", to))
-}
-
-/// The pin of a hook's link on an uplink.
-fn link(pins: &Pins, hook: &Hook, direction: Direction, ifindex: u32, main: Option<u32>) -> Result<PathBuf> {
-    let main_link = pins.node_link(hook);
-    let is_main = main == Some(ifindex) || attach::is_on(&main_link, ifindex)?;
-    Ok(if is_main { main_link } else { pins.uplink_link(ifindex, direction) })
-}
-
-fn attach(
-    pins: &Pins,
-    config: &Config,
-    ifindex: u32,
-    main: Option<u32>,
-    report: &mut OpenReport,
-) -> Result<()> {
+fn attach(pins: &Pins, config: &Config, ifindex: u32, report: &mut OpenReport) -> Result<()> {
     for hook in HOOKS {
         let AttachPoint::Uplink(direction) = hook.point else { continue };
-        let link = link(pins, hook, direction, ifindex, main)?;
+        let link = pins.uplink_link(ifindex, direction);
         report.count(attach::interface(pins, hook, &link, ifindex, direction, config.tc)?);
     }
     Ok(())
@@ -131,7 +108,7 @@ fn attached(pins: &Pins, maps: &Maps) -> Result<BTreeSet<u32>> {
 fn detach(pins: &Pins, ifindex: u32) -> Result<()> {
     for hook in HOOKS {
         let AttachPoint::Uplink(direction) = hook.point else { continue };
-        attach::remove_link(&link(pins, hook, direction, ifindex, None)?)?;
+        attach::remove_link(&pins.uplink_link(ifindex, direction))?;
         attach::remove_filter(ifindex, hook, direction);
     }
     Ok(())

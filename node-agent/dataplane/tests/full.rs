@@ -41,92 +41,19 @@ fn fill(table: &mut Table, entry: CtEntry, limit: usize) -> usize {
     limit
 }
 
-#[test]
-fn full_conntrack_table_keeps_active_connections() {
-    sandboxed(|sandbox| {
-        let (node, p) = (Node::new(sandbox), &V4);
-        let endpoints = vec![Endpoint::ready(p.pod_b, 8080, true)];
-        let port =
-            PortSpec { name: String::new(), protocol: Protocol::Tcp, port: 80, node_port: None, endpoints };
-        let service = ServiceSpec {
-            namespace: "default".into(),
-            name: "web".into(),
-            cluster_ips: vec![p.vip],
-            ports: vec![port],
-            ..ServiceSpec::default()
-        };
-        let view = ServiceView::from_iter([service]);
-        node.dataplane.sync_services(&view).unwrap();
-        let masqueraded = |sport, flags| {
-            let packet = Packet::tcp(Ip::new(p.pod_a, p.outside), sport, 443, flags);
-            run(sandbox, "skep_to_net", node.uplink, &packet)
-        };
-        let to_service = |sport, flags| {
-            let packet = Packet::tcp(Ip::new(p.pod_a, p.vip), sport, 80, flags);
-            run(sandbox, "skep_from_pod", node.a, &packet)
-        };
-        let direct = |sport, flags| {
-            let packet = Packet::tcp(Ip::new(p.outside, p.pod_b), sport, 8080, flags);
-            run(sandbox, "skep_from_net", node.uplink, &packet)
-        };
-        let check_connections = || {
-            let (verdict, out) = masqueraded(40_000, ACK);
-            assert_eq!(verdict, NEXT);
-            let (verdict, back) = run(sandbox, "skep_from_net", node.uplink, &out.answer());
-            assert_eq!((verdict, back.dst(), back.ports().1), (NEXT, p.pod_a, 40_000));
-            let (verdict, out) = to_service(40_001, ACK);
-            assert_eq!((verdict, out.dst()), (REDIRECT, p.pod_b));
-            let (verdict, back) = run(sandbox, "skep_from_pod", node.b, &out.answer());
-            assert_eq!((verdict, back.src()), (REDIRECT, p.vip));
-            assert_eq!(direct(40_002, ACK).0, NEXT);
-            let answer = Packet::tcp(Ip::new(p.pod_b, p.outside), 8080, 40_002, ACK);
-            assert_eq!(run(sandbox, "skep_to_net", node.uplink, &answer), (NEXT, answer));
-        };
-        assert_eq!((masqueraded(40_000, SYN).0, to_service(40_001, SYN).0), (NEXT, REDIRECT));
-        assert_eq!(direct(40_002, SYN).0, NEXT);
-        check_connections();
-        let mut table = connections(sandbox);
-        let active = table.keys().count();
-        let expired = CtEntry { state: state::RST, ..CtEntry::default() };
-        let added = fill(&mut table, expired, usize::MAX);
-        assert_eq!(active + added, limits::CONNTRACK as usize);
-
-        assert_eq!(masqueraded(41_000, SYN).0, DROP);
-        assert_eq!(to_service(41_001, SYN).0, DROP);
-        assert_eq!(direct(41_002, SYN).0, DROP);
-        assert_eq!(node.drops(), [(DropReason::TableFull, true, 1), (DropReason::TableFull, false, 1)]);
-        assert_eq!(node.drops_of(node.a), [DropReason::TableFull]);
-        check_connections();
-        // With room for one entry only, no half of a connection is left behind.
-        let first =
-            table.keys().find_map(|key| key.ok().filter(|k| k.0.kind == CtKind::Direct as u8)).unwrap();
-        table.remove(&first).unwrap();
-        assert_eq!((masqueraded(41_000, SYN).0, to_service(41_001, SYN).0), (DROP, DROP));
-        assert_eq!(table.keys().count(), limits::CONNTRACK as usize - 1);
-
-        let mut removed = 0;
-        while table.keys().count() > active {
-            removed += node.dataplane.remove_expired_connections().unwrap().removed;
-        }
-        assert!(removed >= added - 1 && removed <= added, "{removed} of {added}");
-        check_connections();
-        assert_eq!((masqueraded(41_000, SYN).0, to_service(41_001, SYN).0), (NEXT, REDIRECT));
-        assert_eq!(direct(41_002, SYN).0, NEXT);
-    });
-}
-
 /// Anyone can send the first packet of a connection from a forged address.
 #[test]
 fn connections_that_nobody_acknowledges_make_room_in_a_full_table() {
     sandboxed(|sandbox| flood(sandbox, limits::CONNTRACK as usize));
 }
 
+/// A node has the table of the version that it ran at its boot.
 #[test]
-fn smaller_table_of_version_0_1_0_is_kept_and_makes_room_as_well() {
+fn smaller_table_is_kept_and_makes_room_as_well() {
     sandboxed(|sandbox| {
-        let size = crate::released::pin_map(sandbox, "CONNTRACK");
-        assert!(size < limits::CONNTRACK as usize);
-        flood(sandbox, size);
+        let size = limits::CONNTRACK / 2;
+        crate::released::pin_map(sandbox, "CONNTRACK", size);
+        flood(sandbox, size as usize);
     });
 }
 
@@ -181,45 +108,128 @@ fn lru_maps_have_room_beside_the_free_entries_of_all_processors() {
     });
 }
 
-#[test]
-fn services_beyond_the_size_of_the_maps_do_not_stop_updates() {
-    sandboxed(|sandbox| {
-        let dataplane = sandbox.open();
-        let service = |number: u16, consistent| ServiceSpec {
-            namespace: "default".into(),
-            name: format!("s{number}"),
-            created: number.into(),
-            cluster_ips: vec![Ipv4Addr::from_bits(0x0a60_0000 + u32::from(number)).into()],
-            ports: vec![PortSpec {
+mod slow {
+    use super::*;
+
+    #[test]
+    fn full_conntrack_table_keeps_active_connections() {
+        sandboxed(|sandbox| {
+            let (node, p) = (Node::new(sandbox), &V4);
+            let endpoints = vec![Endpoint::ready(p.pod_b, 8080, true)];
+            let port = PortSpec {
                 name: String::new(),
                 protocol: Protocol::Tcp,
                 port: 80,
                 node_port: None,
-                endpoints: vec![Endpoint::ready(V4.pod_a, 8080, true)],
-            }],
-            consistent,
-            ..ServiceSpec::default()
-        };
-        let sync = |hashed: u16| {
-            let all = (0..hashed).map(|number| service(number, true)).chain([service(1_000, false)]);
-            dataplane.sync_services(&ServiceView::from_iter(all)).unwrap()
-        };
-        let entries = || {
-            let maps = dataplane.status().unwrap().maps;
-            maps.iter().find(|map| map.name == "SERVICES").unwrap().entries
-        };
-        let full = sync(300);
-        assert_eq!((full.services, full.shortage.refused.len()), (301, 0));
-        assert_eq!(entries(), 2 * 301, "front ends and their addresses");
-        // An eighth of the slots is kept for updates, and a table of consistent hashing has 1,021.
-        let tables = (limits::SLOTS as usize / 8 * 7 - 301) / 1_020;
-        assert_eq!(full.shortage.random.len(), 300 - tables);
-        assert_eq!(full.shortage.random[0], format!("default/s{tables}"), "older Services keep theirs");
-        let reduced = sync(200);
-        assert_eq!((reduced.services, reduced.shortage), (201, Shortage::default()));
-        assert_eq!(entries(), 2 * 201);
-        assert_eq!(sync(200).writes, 0);
-    });
+                endpoints,
+            };
+            let service = ServiceSpec {
+                namespace: "default".into(),
+                name: "web".into(),
+                cluster_ips: vec![p.vip],
+                ports: vec![port],
+                ..ServiceSpec::default()
+            };
+            let view = ServiceView::from_iter([service]);
+            node.dataplane.sync_services(&view).unwrap();
+            let masqueraded = |sport, flags| {
+                let packet = Packet::tcp(Ip::new(p.pod_a, p.outside), sport, 443, flags);
+                run(sandbox, "skep_to_net", node.uplink, &packet)
+            };
+            let to_service = |sport, flags| {
+                let packet = Packet::tcp(Ip::new(p.pod_a, p.vip), sport, 80, flags);
+                run(sandbox, "skep_from_pod", node.a, &packet)
+            };
+            let direct = |sport, flags| {
+                let packet = Packet::tcp(Ip::new(p.outside, p.pod_b), sport, 8080, flags);
+                run(sandbox, "skep_from_net", node.uplink, &packet)
+            };
+            let check_connections = || {
+                let (verdict, out) = masqueraded(40_000, ACK);
+                assert_eq!(verdict, NEXT);
+                let (verdict, back) = run(sandbox, "skep_from_net", node.uplink, &out.answer());
+                assert_eq!((verdict, back.dst(), back.ports().1), (NEXT, p.pod_a, 40_000));
+                let (verdict, out) = to_service(40_001, ACK);
+                assert_eq!((verdict, out.dst()), (REDIRECT, p.pod_b));
+                let (verdict, back) = run(sandbox, "skep_from_pod", node.b, &out.answer());
+                assert_eq!((verdict, back.src()), (REDIRECT, p.vip));
+                assert_eq!(direct(40_002, ACK).0, NEXT);
+                let answer = Packet::tcp(Ip::new(p.pod_b, p.outside), 8080, 40_002, ACK);
+                assert_eq!(run(sandbox, "skep_to_net", node.uplink, &answer), (NEXT, answer));
+            };
+            assert_eq!((masqueraded(40_000, SYN).0, to_service(40_001, SYN).0), (NEXT, REDIRECT));
+            assert_eq!(direct(40_002, SYN).0, NEXT);
+            check_connections();
+            let mut table = connections(sandbox);
+            let active = table.keys().count();
+            let expired = CtEntry { state: state::RST, ..CtEntry::default() };
+            let added = fill(&mut table, expired, usize::MAX);
+            assert_eq!(active + added, limits::CONNTRACK as usize);
+
+            assert_eq!(masqueraded(41_000, SYN).0, DROP);
+            assert_eq!(to_service(41_001, SYN).0, DROP);
+            assert_eq!(direct(41_002, SYN).0, DROP);
+            assert_eq!(node.drops(), [(DropReason::TableFull, true, 1), (DropReason::TableFull, false, 1)]);
+            assert_eq!(node.drops_of(node.a), [DropReason::TableFull]);
+            check_connections();
+            // With room for one entry only, no half of a connection is left behind.
+            let first =
+                table.keys().find_map(|key| key.ok().filter(|k| k.0.kind == CtKind::Direct as u8)).unwrap();
+            table.remove(&first).unwrap();
+            assert_eq!((masqueraded(41_000, SYN).0, to_service(41_001, SYN).0), (DROP, DROP));
+            assert_eq!(table.keys().count(), limits::CONNTRACK as usize - 1);
+
+            let mut removed = 0;
+            while table.keys().count() > active {
+                removed += node.dataplane.remove_expired_connections().unwrap().removed;
+            }
+            assert!(removed >= added - 1 && removed <= added, "{removed} of {added}");
+            check_connections();
+            assert_eq!((masqueraded(41_000, SYN).0, to_service(41_001, SYN).0), (NEXT, REDIRECT));
+            assert_eq!(direct(41_002, SYN).0, NEXT);
+        });
+    }
+
+    #[test]
+    fn services_beyond_the_size_of_the_maps_do_not_stop_updates() {
+        sandboxed(|sandbox| {
+            let dataplane = sandbox.open();
+            let service = |number: u16, consistent| ServiceSpec {
+                namespace: "default".into(),
+                name: format!("s{number}"),
+                created: number.into(),
+                cluster_ips: vec![Ipv4Addr::from_bits(0x0a60_0000 + u32::from(number)).into()],
+                ports: vec![PortSpec {
+                    name: String::new(),
+                    protocol: Protocol::Tcp,
+                    port: 80,
+                    node_port: None,
+                    endpoints: vec![Endpoint::ready(V4.pod_a, 8080, true)],
+                }],
+                consistent,
+                ..ServiceSpec::default()
+            };
+            let sync = |hashed: u16| {
+                let all = (0..hashed).map(|number| service(number, true)).chain([service(1_000, false)]);
+                dataplane.sync_services(&ServiceView::from_iter(all)).unwrap()
+            };
+            let entries = || {
+                let maps = dataplane.status().unwrap().maps;
+                maps.iter().find(|map| map.name == "SERVICES").unwrap().entries
+            };
+            let full = sync(300);
+            assert_eq!((full.services, full.shortage.refused.len()), (301, 0));
+            assert_eq!(entries(), 2 * 301, "front ends and their addresses");
+            // An eighth of the slots is kept for updates, and a table of consistent hashing has 1,021.
+            let tables = (limits::SLOTS as usize / 8 * 7 - 301) / 1_020;
+            assert_eq!(full.shortage.random.len(), 300 - tables);
+            assert_eq!(full.shortage.random[0], format!("default/s{tables}"), "older Services keep theirs");
+            let reduced = sync(200);
+            assert_eq!((reduced.services, reduced.shortage), (201, Shortage::default()));
+            assert_eq!(entries(), 2 * 201);
+            assert_eq!(sync(200).writes, 0);
+        });
+    }
 }
 
 #[test]

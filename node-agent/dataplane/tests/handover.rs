@@ -8,7 +8,7 @@ use crate::common;
 
 use aya::maps::{Array, HashMap, Map, MapData};
 use aya_obj::generated::{bpf_cmd, bpf_map_type};
-use common::connected::{Connected, LATER_MAPS, config, links, open, pins, view};
+use common::connected::{Connected, config, links, open, pins, view};
 use common::{Netns, Sandbox, sandboxed, wire};
 use nix::sys::ptrace;
 use nix::sys::signal::{Signal, kill, raise};
@@ -19,7 +19,36 @@ use skep_dataplane::{Config, Dataplane, Error, Uplinks};
 /// The layout before this one.
 const OLDER: u32 = skep_abi::LAYOUT - 1;
 
-/// Changes the pins to those of the layout before: the peers of TCP sockets were in a hash map.
+/// The maps that the made-up layout before this one lacks.
+const LATER_MAPS: [&str; 25] = [
+    "HELD_FRAGMENTS",
+    "LOCAL_BACKENDS",
+    "UPLINKS",
+    "TUNNEL",
+    "NAMESPACES",
+    "PACKET_CLIENTS",
+    "PODS_CGROUP",
+    "POLICY",
+    "PEER_CLASSES",
+    "BLOCK_CLASSES",
+    "POD_POLICIES",
+    "VERDICTS",
+    "POLICY_FLOWS",
+    "NODES",
+    "POD_RANGES",
+    "NO_SNAT",
+    "POOL_ADDRESSES",
+    "SIGHTINGS",
+    "REMOTES",
+    "DOUBTS",
+    "STREAMS",
+    "EDGES",
+    "EVENTS",
+    "OMITTED",
+    "HTTP_OMITTED",
+];
+
+/// Changes the pins to a made-up layout before this one, which has the peers of TCP sockets in a hash map.
 fn downgrade_pins(sandbox: &Sandbox) {
     let old = pins(sandbox, OLDER);
     std::fs::rename(pins(sandbox, skep_abi::LAYOUT), &old).unwrap();
@@ -29,13 +58,13 @@ fn downgrade_pins(sandbox: &Sandbox) {
     let at = old.join("maps/TCP_PEERS");
     let peers: Array<_, [u8; 56]> = Map::Array(MapData::from_pin(&at).unwrap()).try_into().unwrap();
     let kind = bpf_map_type::BPF_MAP_TYPE_LRU_HASH as u32;
-    let shape = aya_obj::Map::new_from_params(kind, 32, 24, 8_192, 0);
+    let shape = aya_obj::Map::new_from_params(kind, 4, 56, 8_192, 0);
     let table = MapData::create(shape, "TCP_PEERS", None).unwrap();
     std::fs::remove_file(&at).unwrap();
     table.pin(&at).unwrap();
-    let mut table: HashMap<_, [u8; 32], [u8; 24]> = Map::LruHashMap(table).try_into().unwrap();
-    for peer in peers.iter().map(Result::unwrap).filter(|peer| peer[..8] != [0; 8]) {
-        table.insert(peer.first_chunk::<32>().unwrap(), peer.last_chunk::<24>().unwrap(), 0).unwrap();
+    let mut table: HashMap<_, u32, [u8; 56]> = Map::LruHashMap(table).try_into().unwrap();
+    for (index, peer) in (0..).zip(peers.iter().map(Result::unwrap)).filter(|(_, peer)| peer[..8] != [0; 8]) {
+        table.insert(index, peer, 0).unwrap();
     }
 }
 
@@ -176,31 +205,35 @@ fn about_to_change(child: Pid) -> bool {
     changes(entry.nr, entry.args[0])
 }
 
-#[test]
-fn interrupted_layout_change_is_completed_by_the_next_agent() {
-    sandboxed(|sandbox| {
-        let mut connected = Connected::new(sandbox);
-        downgrade_pins(sandbox);
-        let before = links(sandbox, OLDER);
-        let (all, ended) = agent_killed_at(sandbox, usize::MAX);
-        assert!(ended && all > 100, "{all} changes");
-        connected.assert_works();
-        // All of them with SKEP_TEST_LONG, else a sample.
-        let step = if skep_testing::run::is_long() { 1 } else { all / 8 };
-        for at in (1..=all).step_by(step) {
+mod slow {
+    use super::*;
+
+    #[test]
+    fn interrupted_layout_change_is_completed_by_the_next_agent() {
+        sandboxed(|sandbox| {
+            let mut connected = Connected::new(sandbox);
             downgrade_pins(sandbox);
-            let (_, ended) = agent_killed_at(sandbox, at);
+            let before = links(sandbox, OLDER);
+            let (all, ended) = agent_killed_at(sandbox, usize::MAX);
+            assert!(ended && all > 100, "{all} changes");
             connected.assert_works();
-            let dataplane = open(sandbox);
-            assert!(!ended || dataplane.opened().older_layout.is_none());
-            assert_eq!(links(sandbox, skep_abi::LAYOUT), before, "killed before change {at} of {all}");
-            assert!(!pins(sandbox, OLDER).exists(), "killed before change {at} of {all}");
-            assert_eq!(dataplane.sync_services(&view()).unwrap().writes, 0);
-            assert_eq!(dataplane.list_attached().unwrap().len(), 2);
-            drop(dataplane);
-            connected.assert_works();
-        }
-    });
+            // All of them with SKEP_TEST_LONG, else a sample.
+            let step = if skep_testing::run::is_long() { 1 } else { all / 8 };
+            for at in (1..=all).step_by(step) {
+                downgrade_pins(sandbox);
+                let (_, ended) = agent_killed_at(sandbox, at);
+                connected.assert_works();
+                let dataplane = open(sandbox);
+                assert!(!ended || dataplane.opened().older_layout.is_none());
+                assert_eq!(links(sandbox, skep_abi::LAYOUT), before, "killed before change {at} of {all}");
+                assert!(!pins(sandbox, OLDER).exists(), "killed before change {at} of {all}");
+                assert_eq!(dataplane.sync_services(&view()).unwrap().writes, 0);
+                assert_eq!(dataplane.list_attached().unwrap().len(), 2);
+                drop(dataplane);
+                connected.assert_works();
+            }
+        });
+    }
 }
 
 #[test]

@@ -201,13 +201,13 @@ fn programs_stay_without_an_agent_are_replaced_by_another_version_and_end_with_t
         };
         drop(pod.observe(sandbox, &node.dataplane, Observation::Calls));
         let (mut client, mut server, _listener) = connection(sandbox, &pod, &node, &V4, true);
-        let (first, earlier_map) = (programs(&node.dataplane), sandbox.map("OBSERVED"));
+        let (first, unknown_map) = (programs(&node.dataplane), sandbox.map("UNKNOWN"));
         for is_upgrade in [false, true] {
             drop(node.dataplane);
             transfer(&mut client, &mut server, REQUEST);
             if is_upgrade {
                 fs::remove_file(pins(sandbox, LAYOUT).join("programs/skep_connect4")).unwrap();
-                fs::rename(sandbox.map("HINTS"), &earlier_map).unwrap();
+                fs::rename(sandbox.map("HINTS"), &unknown_map).unwrap();
             }
             let config = Config { uplinks: wire::uplinks("uplink"), ..sandbox.config() };
             node.dataplane = Dataplane::open(config).unwrap();
@@ -217,7 +217,7 @@ fn programs_stay_without_an_agent_are_replaced_by_another_version_and_end_with_t
             let now = programs(&node.dataplane);
             assert_eq!((attached(), now.len(), now != first), (2, 2, is_upgrade));
         }
-        assert!(!earlier_map.exists());
+        assert!(!unknown_map.exists());
 
         let cgroups = BTreeMap::from([(pod.0.clone(), Observation::Calls)]);
         drop(pod);

@@ -84,7 +84,7 @@ fn is_translated() -> bool {
     by_tcp == SocketAddr::from(BACKEND).to_string()
 }
 
-/// Attaches a pod as version 0.1.0 does, which does not know its namespace.
+/// Attaches a pod without adding its namespace.
 fn attach(dataplane: &Dataplane, name: &str, netns: &Netns) -> u32 {
     let ifindex = wire::veth(name, netns);
     dataplane.attach_pod(&pod(ifindex, &[V4.pod_a], name)).unwrap();
@@ -158,7 +158,7 @@ fn running_pods_keep_their_services_when_the_agent_is_replaced() {
         drop(dataplane);
         let translated = || [wired.run(is_translated), other.run(is_translated)];
 
-        // The pod is one of an older version.
+        // The agent was killed before it added the namespace.
         let dataplane = sandbox.open();
         assert_eq!(translated(), [true; 2]);
         dataplane.attach_pod(&pod(ifindex, &[V4.pod_a], "veth0")).unwrap();

@@ -559,41 +559,45 @@ fn new_agent_adopts_pins() {
     });
 }
 
-#[test]
-fn no_connection_fails_during_updates_and_restarts() {
-    sandboxed(|sandbox| {
-        let servers = ["127.0.0.2", "127.0.0.3", "127.0.0.4"].map(tcp_server);
-        let mut dataplane = sandbox.open();
-        dataplane.sync_services(&view(Protocol::Tcp, &servers)).unwrap();
-        sandbox.enter_cgroup();
-        let objects = [sandbox.config().object, other_object(&sandbox.config())];
-        let (stop, connections) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
-        let clients: Vec<_> = (0..2)
-            .map(|_| {
-                let (stop, connections) = (Arc::clone(&stop), Arc::clone(&connections));
-                std::thread::spawn(move || {
-                    while !stop.load(Ordering::Relaxed) {
-                        ask(vip()).unwrap();
-                        connections.fetch_add(1, Ordering::Relaxed);
-                    }
+mod slow {
+    use super::*;
+
+    #[test]
+    fn no_connection_fails_during_updates_and_restarts() {
+        sandboxed(|sandbox| {
+            let servers = ["127.0.0.2", "127.0.0.3", "127.0.0.4"].map(tcp_server);
+            let mut dataplane = sandbox.open();
+            dataplane.sync_services(&view(Protocol::Tcp, &servers)).unwrap();
+            sandbox.enter_cgroup();
+            let objects = [sandbox.config().object, other_object(&sandbox.config())];
+            let (stop, connections) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
+            let clients: Vec<_> = (0..2)
+                .map(|_| {
+                    let (stop, connections) = (Arc::clone(&stop), Arc::clone(&connections));
+                    std::thread::spawn(move || {
+                        while !stop.load(Ordering::Relaxed) {
+                            ask(vip()).unwrap();
+                            connections.fetch_add(1, Ordering::Relaxed);
+                        }
+                    })
                 })
-            })
-            .collect();
-        for round in 0..20 {
-            drop(dataplane);
-            let object = objects[round % 2].clone();
-            dataplane = Dataplane::open(Config { object, ..sandbox.config() }).unwrap();
-            for turn in 0..50 {
-                let some: Vec<SocketAddr> =
-                    (0..3).filter(|i| (turn + i) % 3 != 0).map(|i| servers[i]).collect();
-                dataplane.sync_services(&view(Protocol::Tcp, &some)).unwrap();
+                .collect();
+            for round in 0..20 {
+                drop(dataplane);
+                let object = objects[round % 2].clone();
+                dataplane = Dataplane::open(Config { object, ..sandbox.config() }).unwrap();
+                for turn in 0..50 {
+                    let some: Vec<SocketAddr> =
+                        (0..3).filter(|i| (turn + i) % 3 != 0).map(|i| servers[i]).collect();
+                    dataplane.sync_services(&view(Protocol::Tcp, &some)).unwrap();
+                }
             }
-        }
-        stop.store(true, Ordering::Relaxed);
-        for client in clients {
-            client.join().expect("a connection failed");
-        }
-        assert!(connections.load(Ordering::Relaxed) > 0);
-        std::fs::remove_file(&objects[1]).unwrap();
-    });
+            stop.store(true, Ordering::Relaxed);
+            for client in clients {
+                client.join().expect("a connection failed");
+            }
+            assert!(connections.load(Ordering::Relaxed) > 0);
+            std::fs::remove_file(&objects[1]).unwrap();
+        });
+    }
 }

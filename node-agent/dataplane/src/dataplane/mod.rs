@@ -98,7 +98,6 @@ impl Dataplane {
         tracing::info!(?opened, services = services.tables().services.len(), "opened the eBPF dataplane");
         let mut new_addresses = NewAddresses::find(&pins, &mut maps, services.tables())?;
         if let Err(error) = new_addresses.write(&mut maps) {
-            // An older agent may have filled the map. The first update makes room.
             tracing::warn!(%error, "cannot store all addresses of Services; continuing with the next update");
         }
         let local_backends = LocalBackends::open(&pins, &maps, services.tables())?;

@@ -20,36 +20,6 @@ const VIP: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 10);
 const RESERVED: &str = "/proc/sys/net/ipv4/ip_local_reserved_ports";
 const WAIT: Option<Duration> = Some(Duration::from_secs(10));
 
-/// The maps that version 0.1.0 and older layouts lack.
-pub const LATER_MAPS: [&str; 26] = [
-    "HELD_FRAGMENTS",
-    "LOCAL_BACKENDS",
-    "UPLINKS",
-    "TUNNEL",
-    "NAMESPACES",
-    "PACKET_CLIENTS",
-    "PODS_CGROUP",
-    "POLICY",
-    "PEER_CLASSES",
-    "BLOCK_CLASSES",
-    "POD_POLICIES",
-    "VERDICTS",
-    "POLICY_FLOWS",
-    "NODES",
-    "POD_RANGES",
-    "NO_SNAT",
-    "POOL_ADDRESSES",
-    "SIGHTINGS",
-    "REMOTES",
-    "DOUBTS",
-    "STREAMS",
-    "EDGES",
-    "EVENTS",
-    "OMITTED",
-    "HTTP_MESSAGES",
-    "HTTP_OMITTED",
-];
-
 pub fn config(sandbox: &Sandbox) -> Config {
     Config { uplinks: wire::uplinks("uplink"), ..sandbox.config() }
 }
@@ -179,8 +149,7 @@ impl Connected {
         dataplane.sync_services(&view()).unwrap();
         // Outside the cgroup, packets get DNAT; inside it, the socket hooks translate addresses.
         let mut open = pods[0].run(|| vec![Connection::tcp((VIP, 80)), Connection::udp((VIP, 80))]);
-        // Later sockets of the pod keep off this source port. The programs of version 0.1.0 cannot tell two connections from one port to
-        // one backend apart, and a closed connection would still hold the port when a test wants to share it.
+        // Later sockets of the pod keep off this source port: a closed connection would still hold it when a test wants to share it.
         let port = open[0].port().to_string();
         pods[0].run(move || std::fs::write(RESERVED, port).unwrap());
         open.extend(pods[0].run(|| vec![Connection::tcp((WORLD, 8080)), Connection::udp((WORLD, 8080))]));
