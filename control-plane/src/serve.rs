@@ -9,9 +9,10 @@ use crate::peers::follow_renewals;
 use crate::settings::Settings;
 use crate::setup::Setup;
 use crate::signals::StopSignals;
-use anyhow::{Context, anyhow};
+use anyhow::{Context, anyhow, bail};
 use skep_apiserver::audit::Audit;
-use skep_apiserver::servers::Servers;
+use skep_apiserver::servers::{Servers, upgrade};
+use skep_client::release;
 use skep_pki::{ServerCertificates, tls};
 use skep_registry::cache::Caches;
 use skep_store::Store;
@@ -37,6 +38,12 @@ pub(crate) async fn run(flags: Serve) -> anyhow::Result<()> {
                 return Ok(());
             }
         }
+    }
+    if let Some((url, version)) =
+        upgrade::running_before(release::OLDEST, &setup.store, &setup.keyring.pki).await
+    {
+        setup.store.shutdown().await;
+        bail!("{}, or stop all servers", release::too_old(&format!("the server {url}"), &version));
     }
     let mut server = Server::start(setup).await?;
     let stopped = until_stopped(&server.store, &mut signals).await;

@@ -39,6 +39,17 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{- required "set serviceCIDR to --service-cluster-ip-range of the API server: it cannot be read from the cluster here" $ranges -}}
 {{- end }}
 
+{{/* Fails if the running agents are too old for a rolling upgrade. */}}
+{{- define "skep.requireRecentAgents" -}}
+{{- $oldest := "0.4.0" -}}
+{{- with lookup "apps/v1" "DaemonSet" .Release.Namespace (include "skep.name" .) -}}
+  {{- $version := get (.metadata.labels | default dict) "app.kubernetes.io/version" -}}
+  {{- if and (regexMatch "^[0-9]+\\.[0-9]+\\.[0-9]+$" $version) (semverCompare (print "<" $oldest) $version) -}}
+    {{- fail (printf "the agents have version %s, but a rolling upgrade starts from %s: upgrade to the chart and image of %s first" $version $oldest $oldest) -}}
+  {{- end -}}
+{{- end -}}
+{{- end }}
+
 {{/* Fails if no node has a range of pods, which some clouds' clusters lack. */}}
 {{- define "skep.requirePodRanges" -}}
 {{- $nodes := 0 -}}

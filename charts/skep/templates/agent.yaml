@@ -1,3 +1,4 @@
+{{- include "skep.requireRecentAgents" . -}}
 {{- if eq .Values.role "network" }}{{ include "skep.requirePodRanges" . }}{{ end -}}
 apiVersion: apps/v1
 kind: DaemonSet

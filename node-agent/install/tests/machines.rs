@@ -361,84 +361,89 @@ fn names(kubeconfig: &Path, path: &str) -> Vec<String> {
     list["items"].as_array().unwrap().iter().map(name).collect()
 }
 
-#[test]
-fn servers_join_a_cluster_and_one_leaves_it() {
-    let (first, for_nodes) =
-        first_machine_with(&format!("peer-address: 127.0.0.1:{}\n", skep_testing::port::reserve()));
-    let admin = first.root.join("etc/kubernetes/admin.conf");
-    let printed = first.skep(&["token", "create", "--server", "--print-join-command"]).succeeded();
-    let machine = |name: &str| {
-        let machine = Machine::new(name);
-        let settings = format!(
-            "secure-port: {}\npeer-address: 127.0.0.1:{}\nadvertise-address: 127.0.0.1\nbind-address: 127.0.0.1\n",
-            skep_testing::port::reserve(),
-            skep_testing::port::reserve()
+mod slow {
+    use super::*;
+
+    #[test]
+    fn servers_join_a_cluster_and_one_leaves_it() {
+        let (first, for_nodes) =
+            first_machine_with(&format!("peer-address: 127.0.0.1:{}\n", skep_testing::port::reserve()));
+        let admin = first.root.join("etc/kubernetes/admin.conf");
+        let printed = first.skep(&["token", "create", "--server", "--print-join-command"]).succeeded();
+        let machine = |name: &str| {
+            let machine = Machine::new(name);
+            let settings = format!(
+                "secure-port: {}\npeer-address: 127.0.0.1:{}\nadvertise-address: 127.0.0.1\nbind-address: 127.0.0.1\n",
+                skep_testing::port::reserve(),
+                skep_testing::port::reserve()
+            );
+            machine.write("etc/skep/config.yaml", &settings);
+            machine
+        };
+
+        let second = machine("two");
+        let refused = second.run(&for_nodes, &["--server", "--node-name", "two"]).failed();
+        assert!(
+            refused.contains("but not as servers") && refused.contains("skep token create --server"),
+            "{refused}"
         );
-        machine.write("etc/skep/config.yaml", &settings);
-        machine
-    };
+        assert!(
+            !second.root.join("var/lib/skep").exists(),
+            "a machine that did not join has no keys of the cluster"
+        );
+        let agent = second.agent("two");
+        let joined = second.run(&printed, &["--node-name", "two"]);
+        assert_eq!(joined.code, Some(0), "{joined:?}");
+        assert!(joined.out.contains("This machine is node two and a server"), "{joined:?}");
+        // That the cluster does not survive the loss of one, or that one answers late.
+        assert!(joined.err.contains("2 servers"), "{joined:?}");
+        agent.join().unwrap();
+        assert!(second.run(&printed, &[]).succeeded().contains("is in the cluster of"));
 
-    let second = machine("two");
-    let refused = second.run(&for_nodes, &["--server", "--node-name", "two"]).failed();
-    assert!(
-        refused.contains("but not as servers") && refused.contains("skep token create --server"),
-        "{refused}"
-    );
-    assert!(
-        !second.root.join("var/lib/skep").exists(),
-        "a machine that did not join has no keys of the cluster"
-    );
-    let agent = second.agent("two");
-    let joined = second.run(&printed, &["--node-name", "two"]);
-    assert_eq!(joined.code, Some(0), "{joined:?}");
-    assert!(joined.out.contains("This machine is node two and a server"), "{joined:?}");
-    // That the cluster does not survive the loss of one, or that one answers late.
-    assert!(joined.err.contains("2 servers"), "{joined:?}");
-    agent.join().unwrap();
-    assert!(second.run(&printed, &[]).succeeded().contains("is in the cluster of"));
+        // A node becomes a server.
+        let third = machine("three");
+        let agent = third.agent("three");
+        third.run(&for_nodes, &["--node-name", "three"]).succeeded();
+        agent.join().unwrap();
+        let joined = while_ready(&admin, "three", || third.run(&printed, &[])).succeeded();
+        assert!(joined.contains("This machine is node three and a server"), "{joined}");
+        let status = third.patiently(&["status"]).succeeded();
+        let states =
+            |state: &str| status.lines().filter(|line| line.contains(&format!("  {state} "))).count();
+        assert_eq!((states("leader"), states("follower")), (1, 2), "{status}");
 
-    // A node becomes a server.
-    let third = machine("three");
-    let agent = third.agent("three");
-    third.run(&for_nodes, &["--node-name", "three"]).succeeded();
-    agent.join().unwrap();
-    let joined = while_ready(&admin, "three", || third.run(&printed, &[])).succeeded();
-    assert!(joined.contains("This machine is node three and a server"), "{joined}");
-    let status = third.patiently(&["status"]).succeeded();
-    let states = |state: &str| status.lines().filter(|line| line.contains(&format!("  {state} "))).count();
-    assert_eq!((states("leader"), states("follower")), (1, 2), "{status}");
+        // What one server stores, the others have.
+        let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "shared"}});
+        let maps = "/api/v1/namespaces/default/configmaps";
+        call(&third.root.join("etc/kubernetes/admin.conf"), Method::POST, maps, Some(&map)).unwrap();
+        assert!(names(&second.root.join("etc/kubernetes/admin.conf"), maps).contains(&"shared".to_owned()));
 
-    // What one server stores, the others have.
-    let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "shared"}});
-    let maps = "/api/v1/namespaces/default/configmaps";
-    call(&third.root.join("etc/kubernetes/admin.conf"), Method::POST, maps, Some(&map)).unwrap();
-    assert!(names(&second.root.join("etc/kubernetes/admin.conf"), maps).contains(&"shared".to_owned()));
+        let output = third.patiently(&["reset"]);
+        assert_eq!(output.code, Some(0), "{output:?}");
+        assert!(output.err.contains("2 servers"), "{output:?}");
+        assert!(!third.root.join("var/lib/skep").exists());
+        let servers = call(&admin, Method::GET, "/skep/v1/servers", None).unwrap();
+        assert_eq!(servers["servers"].as_array().unwrap().len(), 2, "{servers}");
+        assert_eq!(names(&admin, "/api/v1/nodes"), ["one", "two"]);
 
-    let output = third.patiently(&["reset"]);
-    assert_eq!(output.code, Some(0), "{output:?}");
-    assert!(output.err.contains("2 servers"), "{output:?}");
-    assert!(!third.root.join("var/lib/skep").exists());
-    let servers = call(&admin, Method::GET, "/skep/v1/servers", None).unwrap();
-    assert_eq!(servers["servers"].as_array().unwrap().len(), 2, "{servers}");
-    assert_eq!(names(&admin, "/api/v1/nodes"), ["one", "two"]);
-
-    // A server that loses its data begins no cluster of its own, and can leave the one that it was in.
-    fs::remove_file(third.root.join("skep-agent.started")).unwrap();
-    let agent = third.agent("three");
-    third.run(&printed, &["--node-name", "three"]).succeeded();
-    agent.join().unwrap();
-    third.systemctl("disable");
-    let store = third.root.join("var/lib/skep/store");
-    fs::remove_dir_all(&store).unwrap();
-    third.systemctl("enable");
-    wait::blocking("the server says that its data is missing", || {
-        fs::read_to_string(third.root.join("server.log")).unwrap().contains("store has no data")
-    });
-    assert!(!store.exists());
-    let output = third.patiently(&["reset"]);
-    assert_eq!(output.code, Some(0), "{output:?}");
-    let servers = call(&admin, Method::GET, "/skep/v1/servers", None).unwrap();
-    assert_eq!(servers["servers"].as_array().unwrap().len(), 2, "{servers}");
+        // A server that loses its data begins no cluster of its own, and can leave the one that it was in.
+        fs::remove_file(third.root.join("skep-agent.started")).unwrap();
+        let agent = third.agent("three");
+        third.run(&printed, &["--node-name", "three"]).succeeded();
+        agent.join().unwrap();
+        third.systemctl("disable");
+        let store = third.root.join("var/lib/skep/store");
+        fs::remove_dir_all(&store).unwrap();
+        third.systemctl("enable");
+        wait::blocking("the server says that its data is missing", || {
+            fs::read_to_string(third.root.join("server.log")).unwrap().contains("store has no data")
+        });
+        assert!(!store.exists());
+        let output = third.patiently(&["reset"]);
+        assert_eq!(output.code, Some(0), "{output:?}");
+        let servers = call(&admin, Method::GET, "/skep/v1/servers", None).unwrap();
+        assert_eq!(servers["servers"].as_array().unwrap().len(), 2, "{servers}");
+    }
 }
 
 #[test]

@@ -11,17 +11,22 @@ fn programs_without_a_package_become_a_node() {
     run("own_containerd");
 }
 
-#[test]
-fn node_uses_the_containerd_of_its_machine_and_leaves_other_containers_alone() {
-    run("containerd_of_the_machine");
-}
+mod slow {
+    use super::*;
 
-#[test]
-fn cluster_with_a_private_registry_comes_back_from_s3() {
-    let has_servers =
-        ["backup/bin/rclone", "docker-registry"].iter().all(|name| Path::new(&tools()).join(name).exists());
-    if !skip::unless(has_servers, "rclone and docker-registry, which `cargo xtask test slow` installs") {
-        run("registry_and_s3");
+    #[test]
+    fn node_uses_the_containerd_of_its_machine_and_leaves_other_containers_alone() {
+        run("containerd_of_the_machine");
+    }
+
+    #[test]
+    fn cluster_with_a_private_registry_comes_back_from_s3() {
+        let has_servers = ["backup/bin/rclone", "docker-registry"]
+            .iter()
+            .all(|name| Path::new(&tools()).join(name).exists());
+        if !skip::unless(has_servers, "rclone and docker-registry, which `cargo xtask test slow` installs") {
+            run("registry_and_s3");
+        }
     }
 }
 

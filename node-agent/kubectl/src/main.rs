@@ -294,7 +294,7 @@ async fn fetch_reports(client: &HttpClient, mut nodes: Vec<String>) -> Result<Ve
     nodes.dedup();
     let responses = futures::stream::iter(nodes).map(|node| async move {
         let report = network::read(client, &node, agents::STATUS).await;
-        NodeResponse { node, report: report.map_err(|failure| failure.message) }
+        NodeResponse::new(node, report.map_err(|failure| failure.message))
     });
     Ok(responses.buffered(AT_ONCE).collect().await)
 }

@@ -3,7 +3,8 @@
 use crate::output::printable;
 use crate::unreachable::{self, Finding};
 use serde_json::{Value, json};
-use skep_observe::{NodeReport, PolicyReport};
+use skep_client::release;
+use skep_observe::{NodeReport, PolicyReport, Problem};
 use std::collections::BTreeMap;
 
 /// Where the problems that nodes report are explained.
@@ -16,6 +17,20 @@ pub(crate) struct NodeResponse {
     pub(crate) node: String,
     /// Its report.
     pub(crate) report: Result<NodeReport, String>,
+}
+
+impl NodeResponse {
+    /// Adds a problem if the agent is too old. Servers cannot refuse such a node, because its requests do not tell the version.
+    pub(crate) fn new(node: String, mut report: Result<NodeReport, String>) -> Self {
+        if let Ok(report) = &mut report
+            && release::is_before(&report.version, release::OLDEST)
+        {
+            let message =
+                format!("version {} is not supported: install {} there", report.version, release::OLDEST);
+            report.problems.push(Problem { subject: "agent".to_owned(), message });
+        }
+        Self { node, report }
+    }
 }
 
 /// List of reports; nodes without one have an `error`.
@@ -197,7 +212,17 @@ pub(crate) fn lines(rows: &[Vec<String>]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skep_observe::{EncryptionReport, MapReport, Problem, ProgramReport, RoutingReport, SyncReport};
+    use skep_observe::{EncryptionReport, MapReport, ProgramReport, RoutingReport, SyncReport};
+
+    #[test]
+    fn an_agent_before_the_oldest_version_is_a_problem() {
+        let problems = |version: &str| {
+            let report = NodeReport { version: version.into(), ..NodeReport::default() };
+            NodeResponse::new("node-1".into(), Ok(report)).report.unwrap().problems
+        };
+        assert_eq!(problems("0.3.0")[0].message, "version 0.3.0 is not supported: install 0.4.0 there");
+        assert!(problems(release::OLDEST).is_empty());
+    }
 
     fn responses() -> Vec<NodeResponse> {
         let program = |name: &str, places: &[&str]| ProgramReport {

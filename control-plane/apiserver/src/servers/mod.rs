@@ -19,7 +19,7 @@ mod paths;
 pub mod rejoin;
 #[cfg(test)]
 mod tests;
-mod upgrade;
+pub mod upgrade;
 
 use crate::server::ApiServer;
 use bytes::Bytes;
@@ -38,7 +38,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// The path of the requests.
-pub const PATH: &str = skep_auth::authn::SERVERS_PATH;
+pub const PATH: &str = "/skep/v1/servers";
 /// Beginning of the keys with the records of servers; the number of the server follows.
 const RECORDS: &str = "/skep/servers/";
 /// A server without an answer for this time does not answer. The leader asks each of them three times a second.
@@ -56,7 +56,7 @@ struct Record {
     /// Whether it stops, so that it should get no new connections.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     stopping: bool,
-    /// The minor version of Kubernetes that it implements; none for the releases before 0.3.0.
+    /// The minor version of Kubernetes that it implements; none in records from before 0.3.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     kubernetes: Option<u8>,
 }
@@ -119,6 +119,18 @@ fn parse_id(text: &str) -> Option<MemberId> {
     digits.then(|| u64::from_str_radix(text, 16).ok()).flatten()
 }
 
+/// The records of all servers that have written one.
+fn stored_records(store: &Store) -> BTreeMap<MemberId, Record> {
+    let read = store.range(RECORDS.as_bytes(), &prefix_end(RECORDS.as_bytes()), 0, None);
+    let kvs = read.map(|read| read.kvs).unwrap_or_default();
+    kvs.iter()
+        .filter_map(|kv| {
+            let id = parse_id(std::str::from_utf8(&kv.key).ok()?.strip_prefix(RECORDS)?)?;
+            Some((id, serde_json::from_slice(&kv.value).ok()?))
+        })
+        .collect()
+}
+
 /// This server's knowledge of the servers of its cluster.
 pub struct Servers {
     /// The store.
@@ -173,15 +185,7 @@ impl Servers {
 
     /// The records of all servers that have written one, and that of this server.
     fn records(&self) -> BTreeMap<MemberId, Record> {
-        let read = self.store.range(RECORDS.as_bytes(), &prefix_end(RECORDS.as_bytes()), 0, None);
-        let kvs = read.map(|read| read.kvs).unwrap_or_default();
-        let mut records: BTreeMap<MemberId, Record> = kvs
-            .iter()
-            .filter_map(|kv| {
-                let id = parse_id(std::str::from_utf8(&kv.key).ok()?.strip_prefix(RECORDS)?)?;
-                Some((id, serde_json::from_slice(&kv.value).ok()?))
-            })
-            .collect();
+        let mut records = stored_records(&self.store);
         records.insert(self.store.member_id(), self.own_record());
         records
     }

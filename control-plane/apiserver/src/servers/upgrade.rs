@@ -1,9 +1,15 @@
-//! During an upgrade, a server leaves out the kinds and fields that other servers do not know yet, so that all servers answer alike.
+//! During an upgrade, a server leaves out the kinds and fields that other servers do not know yet, so that all servers answer alike. It does
+//! not start beside a server that is too old for that.
 
-use super::{Servers, id_text};
+use super::join::{AGENT, JSON};
+use super::{Servers, id_text, stored_records};
+use http::Method;
+use jiff::Timestamp;
 use skep_api::ResourceTable;
+use skep_client::{Config, HttpClient, release};
+use skep_pki::Pki;
 use skep_registry::cache::Caches;
-use skep_store::StoreError;
+use skep_store::{Store, StoreError};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -13,11 +19,35 @@ pub(super) const OWN_MINOR: u8 = match u8::from_str_radix(skep_object::version::
     Err(_) => panic!("the minor version is a small number"),
 };
 
-/// That of the releases whose records name none.
-const UNNAMED_MINOR: u8 = 36;
-
 /// How often the records are read while a server is older.
 const INTERVAL: Duration = Duration::from_millis(200);
+
+/// How long a server may take to tell its version. Without an answer, it counts as stopped.
+const PATIENCE: Duration = Duration::from_secs(2);
+
+/// The URL and version of another server that runs a release before `oldest`. A record alone does not tell: when a stopped cluster is
+/// upgraded, each server replaces its record only after its start.
+pub async fn running_before(oldest: &str, store: &Store, pki: &Pki) -> Option<(String, String)> {
+    let mut records = stored_records(store);
+    records.remove(&store.member_id());
+    for record in store.members().iter().filter_map(|member| records.get(&member.id)) {
+        if release::is_before(&record.version, oldest)
+            && let Ok(Some(version)) = tokio::time::timeout(PATIENCE, version_at(&record.api, pki)).await
+            && release::is_before(&version, oldest)
+        {
+            return Some((record.api.clone(), version));
+        }
+    }
+    None
+}
+
+/// The version of Skep that answers at a URL.
+async fn version_at(url: &str, pki: &Pki) -> Option<String> {
+    let config = Config::new(url, pki.ca_pem(), pki.superuser(Timestamp::now()).ok()?.into());
+    let answer =
+        HttpClient::new(&config, AGENT).ok()?.json(Method::GET, "/version", JSON, None).await.ok()?;
+    Some(answer["gitVersion"].as_str()?.split_once("+skep-")?.1.to_owned())
+}
 
 impl Servers {
     /// Starts the caches with those kinds of `table` that all servers know, and adds the others when they do.
@@ -38,9 +68,9 @@ impl Servers {
     /// The lowest minor version among the members, and a server that has it. A member without a record is just being added.
     fn oldest(&self) -> (u8, String) {
         let records = self.records();
-        let members = self.store.members().into_iter().filter_map(|member| {
-            Some((records.get(&member.id)?.kubernetes.unwrap_or(UNNAMED_MINOR), id_text(member.id)))
-        });
+        let members = self.store.members().into_iter();
+        let members =
+            members.filter_map(|member| Some((records.get(&member.id)?.kubernetes?, id_text(member.id))));
         members.min().unwrap_or((OWN_MINOR, String::new()))
     }
 

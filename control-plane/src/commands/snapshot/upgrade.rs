@@ -5,12 +5,13 @@
 
 use super::rehearsal::{in_scratch, restore_and_read};
 use super::scratch::Scratch;
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use http::Method;
 use http_body_util::BodyExt;
 use skep_apiserver::encryption::Settings;
+use skep_apiserver::servers::{self, Server};
 use skep_apiserver::snapshots;
-use skep_client::{Config, HttpClient};
+use skep_client::{Config, HttpClient, release};
 use skep_pki::Pki;
 use skep_store::DataFormat;
 use std::fs::{self, File};
@@ -23,14 +24,19 @@ const TIMEOUT: Duration = Duration::from_secs(600);
 /// Number of unreadable objects that an error names.
 const NAMED: usize = 3;
 
-/// Fails unless this version reads every object of the server that runs at `url` with these files.
+/// Fails unless this version reads every object of the server that runs at `url` with these files, and can run beside
+/// all servers of its cluster.
 pub(crate) fn check_upgrade(url: &str, files: Settings) -> Result<()> {
     // If memory runs out nevertheless, the kernel ends this process first. Without `/proc`, only that protection is missing.
     let _ = fs::write("/proc/self/oom_score_adj", "1000");
     DataFormat::of(&files.data_dir.join("store"))?;
     let check = async |scratch: &Scratch| {
         let file = scratch.snapshot();
-        let size = download(url, &files.data_dir, scratch).await?;
+        let client = client(url, &files.data_dir)?;
+        let size = download(&client, url, scratch).await?;
+        let list = client.json(Method::GET, servers::PATH, "", None).await;
+        let mut list = list.with_context(|| format!("the server at {url} does not list the servers"))?;
+        check_versions(&serde_json::from_value::<Vec<Server>>(list["servers"].take())?)?;
         check_memory(&fs::read_to_string("/proc/meminfo").unwrap_or_default(), size)?;
         restore_and_read(&file, scratch.data_dir(), files.configuration).await
     };
@@ -49,11 +55,23 @@ pub(crate) fn check_upgrade(url: &str, files: Settings) -> Result<()> {
     Ok(())
 }
 
-/// Writes a snapshot of the server into the directory, as long as there is room for its rehearsal. Returns its size.
-async fn download(url: &str, data_dir: &Path, scratch: &Scratch) -> Result<u64> {
+fn client(url: &str, data_dir: &Path) -> Result<HttpClient> {
     let pki = Pki::open(&data_dir.join("pki"))?;
     let config = Config::new(url, pki.ca_pem(), pki.superuser(jiff::Timestamp::now())?.into());
-    let client = HttpClient::new(&config, "skep-server")?;
+    Ok(HttpClient::new(&config, "skep-server")?)
+}
+
+/// Fails if a member is too old for a rolling upgrade, also one that is stopped now.
+fn check_versions(servers: &[Server]) -> Result<()> {
+    if let Some(old) = servers.iter().find(|server| release::is_before(&server.version, release::OLDEST)) {
+        let problem = release::too_old(&format!("the server {}", old.api), &old.version);
+        bail!("{problem}, and remove servers that will not return");
+    }
+    Ok(())
+}
+
+/// Writes a snapshot of the server into the directory, as long as there is room for its rehearsal. Returns its size.
+async fn download(client: &HttpClient, url: &str, scratch: &Scratch) -> Result<u64> {
     let failure =
         || format!("the server at {url} sends no snapshot, for which it has to run and have a quorum");
     let answer = client.send(Method::GET, snapshots::PATH, "", Default::default()).await;
@@ -84,6 +102,24 @@ fn check_memory(info: &str, size: u64) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_member_before_the_oldest_version_is_refused() {
+        let server = |version: &str| Server {
+            id: String::new(),
+            address: String::new(),
+            api: "https://192.0.2.1:6443".to_owned(),
+            version: version.to_owned(),
+            leader: false,
+            voter: true,
+            answering: false,
+        };
+        // A server that is just being added has no version yet.
+        check_versions(&[release::OLDEST, env!("CARGO_PKG_VERSION"), ""].map(server)).unwrap();
+        let error = check_versions(&[release::OLDEST, "0.3.0"].map(server)).unwrap_err().to_string();
+        assert!(error.starts_with("the server https://192.0.2.1:6443 has version 0.3.0"), "{error}");
+        assert!(error.contains("upgrade all machines to 0.4.0 first"), "{error}");
+    }
 
     #[test]
     fn a_copy_that_does_not_fit_into_the_memory_is_refused() {

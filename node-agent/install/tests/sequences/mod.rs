@@ -31,44 +31,50 @@ const MACHINES: usize = 3;
 /// A sequence mostly waits.
 const PER_CPU: usize = 4;
 
-#[test]
-fn no_sequence_of_an_operators_steps_loses_data() {
-    let rclone = PathBuf::from(env::var_os("SKEP_TOOLS").unwrap_or_default()).join("backup/bin/rclone");
-    if skip::unless_root() || skip::unless(rclone.exists(), "rclone, which `cargo xtask test slow` installs")
-    {
-        return;
-    }
-    let built = Path::new(env!("CARGO_BIN_EXE_skep")).parent().unwrap();
-    let programs =
-        env::var_os("SKEP_PROGRAMS").map_or(built.to_owned(), PathBuf::from).canonicalize().unwrap();
-    assert!(
-        programs.join("skep-server").exists(),
-        "skep-server is missing: run `cargo build -p skep-server`"
-    );
-    let seeds = match (run::seed(), env::var("SKEP_SEQUENCES").ok().map(|count| count.parse().unwrap())) {
-        (None, None) => SEEDS.to_vec(),
-        (first, count) => (first.unwrap_or(0)..).take(count.unwrap_or(1)).collect(),
-    };
-    let (dir, seeds, failed) =
-        (tempfile::tempdir().unwrap(), Mutex::new(seeds.into_iter()), Mutex::new(vec![]));
-    let work = || {
-        for seed in std::iter::from_fn(|| seeds.lock().unwrap().next()) {
-            // The namespaces of a sequence end with its thread.
-            let (own, sequence) = (thread::Builder::new().name(format!("seed {seed}")), || {
-                passes(seed, dir.path(), &programs, &rclone)
-            });
-            if !thread::scope(|scope| own.spawn_scoped(scope, sequence).unwrap().join().unwrap_or(false)) {
-                failed.lock().unwrap().push(seed);
+mod slow {
+    use super::*;
+
+    #[test]
+    fn no_sequence_of_an_operators_steps_loses_data() {
+        let rclone = PathBuf::from(env::var_os("SKEP_TOOLS").unwrap_or_default()).join("backup/bin/rclone");
+        if skip::unless_root()
+            || skip::unless(rclone.exists(), "rclone, which `cargo xtask test slow` installs")
+        {
+            return;
+        }
+        let built = Path::new(env!("CARGO_BIN_EXE_skep")).parent().unwrap();
+        let programs =
+            env::var_os("SKEP_PROGRAMS").map_or(built.to_owned(), PathBuf::from).canonicalize().unwrap();
+        assert!(
+            programs.join("skep-server").exists(),
+            "skep-server is missing: run `cargo build -p skep-server`"
+        );
+        let seeds = match (run::seed(), env::var("SKEP_SEQUENCES").ok().map(|count| count.parse().unwrap())) {
+            (None, None) => SEEDS.to_vec(),
+            (first, count) => (first.unwrap_or(0)..).take(count.unwrap_or(1)).collect(),
+        };
+        let (dir, seeds, failed) =
+            (tempfile::tempdir().unwrap(), Mutex::new(seeds.into_iter()), Mutex::new(vec![]));
+        let work = || {
+            for seed in std::iter::from_fn(|| seeds.lock().unwrap().next()) {
+                // The namespaces of a sequence end with its thread.
+                let (own, sequence) = (thread::Builder::new().name(format!("seed {seed}")), || {
+                    passes(seed, dir.path(), &programs, &rclone)
+                });
+                if !thread::scope(|scope| own.spawn_scoped(scope, sequence).unwrap().join().unwrap_or(false))
+                {
+                    failed.lock().unwrap().push(seed);
+                }
             }
-        }
-    };
-    thread::scope(|scope| {
-        for _ in 0..PER_CPU * thread::available_parallelism().map_or(1, usize::from).min(4) {
-            scope.spawn(work);
-        }
-    });
-    let failed = failed.into_inner().unwrap();
-    assert!(failed.is_empty(), "the seeds {failed:?} have failed: repeat one with SKEP_SEED");
+        };
+        thread::scope(|scope| {
+            for _ in 0..PER_CPU * thread::available_parallelism().map_or(1, usize::from).min(4) {
+                scope.spawn(work);
+            }
+        });
+        let failed = failed.into_inner().unwrap();
+        assert!(failed.is_empty(), "the seeds {failed:?} have failed: repeat one with SKEP_SEED");
+    }
 }
 
 /// Runs a sequence and prints its steps; after a failure also the ends of the servers' logs.

@@ -248,6 +248,28 @@ async fn a_server_that_starts_again_replaces_a_record_that_it_does_not_know_yet(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn only_a_running_server_is_too_old() {
+    use crate::servers::upgrade::running_before;
+    let mut cluster = Cluster::start().await;
+    let others = [cluster.servers.remove(2), cluster.servers.remove(1)];
+    let own = &cluster.servers[0].servers;
+    for other in &others {
+        let stale = Record { version: "0.3.0".to_owned(), ..Record::new(other.servers.api) };
+        let id = other.store.member_id();
+        until("it has written its record", async || own.records().contains_key(&id)).await;
+        own.write_record(id, &stale).await.unwrap();
+    }
+    assert_eq!(running_before("0.4.0", &own.store, &own.pki).await, None, "they run this version");
+    let (url, version) = running_before("99.0.0", &own.store, &own.pki).await.unwrap();
+    assert_eq!(version, env!("CARGO_PKG_VERSION"));
+    assert!(others.iter().any(|other| url == format!("https://{}", other.servers.api)), "{url}");
+    for other in others {
+        other.stop().await;
+    }
+    assert_eq!(running_before("99.0.0", &own.store, &own.pki).await, None, "they are stopped");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn new_kinds_and_fields_wait_until_the_last_old_server_is_upgraded_or_removed() {
     let drivers = Collection::of("storage.k8s.io", "v1", "csidrivers");
     let bundles = "/apis/certificates.k8s.io/v1/clustertrustbundles";
@@ -255,7 +277,7 @@ async fn new_kinds_and_fields_wait_until_the_last_old_server_is_upgraded_or_remo
         let mut cluster = Cluster::start().await;
         let (old, upgraded) = (cluster.servers.remove(2), cluster.servers.remove(1));
         let (id, current) = (old.store.member_id(), Record::new(old.servers.api));
-        upgraded.servers.write_record(id, &Record { kubernetes: None, ..current.clone() }).await.unwrap();
+        upgraded.servers.write_record(id, &Record { kubernetes: Some(36), ..current.clone() }).await.unwrap();
         let machine = upgraded.stop().await;
         let pki = Pki::open(&machine.pki()).unwrap();
         let peer = machine.open_store(&pki, false).await;

@@ -8,6 +8,7 @@ use super::Servers;
 use crate::Handlers;
 use crate::alloc::Services;
 use crate::custom::{self, Definitions};
+use crate::gate::{AuthorizedRequest, Handler};
 use crate::server::{ApiServer, Limits, Parts};
 use jiff::Timestamp;
 use serde_json::json;
@@ -18,8 +19,11 @@ use skep_auth::authn::jwt::Keys;
 use skep_auth::authz::Rbac;
 use skep_client::{Client, Collection, Config, Credentials, HttpClient, WriteOptions};
 use skep_dial::Dialer;
+use skep_macros::dyn_async;
+use skep_object::Status;
 use skep_peers::GrpcTransport;
 use skep_pki::{Pki, ServingNames, tls};
+use skep_registry::hooks::{Body, full};
 use skep_store::{Replication, Store, Term, Timing};
 use skep_testing::wait::until;
 use std::net::SocketAddr;
@@ -102,6 +106,16 @@ async fn end(tasks: Vec<JoinHandle<()>>) {
     }
 }
 
+/// Answers `/version`.
+struct Version;
+
+#[dyn_async]
+impl Handler for Version {
+    async fn handle(&self, _: AuthorizedRequest) -> Result<http::Response<Body>, Status> {
+        Ok(http::Response::new(full(crate::endpoints::version().to_string())))
+    }
+}
+
 /// A server, without scheduler, controllers and actors.
 struct ClusterServer {
     api: Arc<ApiServer>,
@@ -135,7 +149,7 @@ impl ClusterServer {
         let dialer = Dialer::new(tls::agent_client(agent, pki.ca_pem()).unwrap()).unwrap();
 
         let mut handlers = Handlers::default();
-        handlers.prefix(super::PATH, servers.clone());
+        handlers.prefix(super::PATH, servers.clone()).path("/version", Arc::new(Version));
         let range = "10.96.0.0/16".parse().unwrap();
         handlers.txn_hook("", "services", Arc::new(Services::new(caches.clone(), range, Default::default())));
         let api = ApiServer::new(Parts {
