@@ -1,11 +1,9 @@
 use crate::connection::connect;
-use crate::protocol::{EXCHANGE, MAX_CHUNK, MAX_MESSAGE};
-use crate::server::{Service, respond, run};
-use crate::{BoxFuture, GrpcTransport, Identity, PeerError, SERVER_NAME, tls};
+use crate::protocol::{MAX_CHUNK, MAX_MESSAGE};
+use crate::server::{Service, run};
+use crate::{BoxFuture, GrpcTransport, Identity, PeerError, SERVER_NAME};
 use bytes::Bytes;
 use futures::stream::{self, FuturesUnordered, StreamExt};
-use hyper::server::conn::http2;
-use hyper_util::rt::{TokioExecutor, TokioIo};
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair};
 use rustls_pki_types::{CertificateDer, pem::PemObject};
 use skep_store::{ChunkStream, Transport, TransportError};
@@ -175,27 +173,6 @@ async fn slow_answers_delay_no_others_and_are_given_up_when_nobody_waits() {
     while Arc::strong_count(&service.waiting) > uses {
         tokio::task::yield_now().await;
     }
-}
-
-#[tokio::test]
-async fn a_peer_of_an_earlier_release_is_reached() {
-    let peers = Authority::new("peers");
-    let config = tls::server(&peers.issue(SERVER_NAME)).unwrap();
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap().to_string();
-    tokio::spawn(async move {
-        let (stream, _) = listener.accept().await.unwrap();
-        let stream = tokio_rustls::TlsAcceptor::from(config).accept(stream).await.unwrap();
-        let answers = hyper::service::service_fn(|mut request| async move {
-            if request.uri().path() == EXCHANGE {
-                *request.uri_mut() = http::Uri::from_static("/unknown");
-            }
-            Ok::<_, std::convert::Infallible>(respond(Echo::default(), request).await)
-        });
-        http2::Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(stream), answers).await
-    });
-    let transport = GrpcTransport::new(peers.peer()).unwrap();
-    assert_eq!(call(&transport, &address, "a").await.unwrap(), "a");
 }
 
 #[tokio::test]

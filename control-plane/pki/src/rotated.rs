@@ -240,7 +240,7 @@ impl Pki {
         Ok(adopted)
     }
 
-    /// Writes the rotated keys that sign to their usual files, which other programs and earlier releases read. A crash may have left these
+    /// Writes the rotated keys that sign to their usual files, which other programs read. A crash may have left these
     /// outdated.
     pub fn write_copies(&self) -> Result<(), PkiError> {
         for (name, text, mode) in self.rotated.copies()? {

@@ -10,7 +10,7 @@ pub(crate) type Values = BTreeMap<String, String>;
 
 /// Version of the format of [`Record`].
 pub(super) const FORMAT: u32 = 1;
-/// What a leader of 0.3.0 publishes in the ConfigMap `skep-config`, besides the fixed and the inherited settings.
+/// What the ConfigMap `skep-config` has besides the fixed and the inherited settings. Data from before 0.4.0 has these only there.
 const PUBLISHED: [&str; 3] = ["acme-directory", "gateway", "load-balancer"];
 
 /// What a server records at its start.
@@ -32,7 +32,7 @@ pub(crate) struct Record {
     format: u32,
     pub(crate) values: Values,
     pub(crate) servers: BTreeMap<MemberId, Start>,
-    /// The servers that were members before the cluster had this record, and still follow only their flags.
+    /// The servers that were members before the cluster had this record, and have not added their flags to it yet.
     pub(crate) older: BTreeSet<MemberId>,
 }
 
@@ -45,7 +45,7 @@ pub(crate) fn keys(scope: Scope) -> impl Iterator<Item = &'static Key> {
     KEYS.iter().filter(move |key| key.scope == scope)
 }
 
-/// Whether nodes, and servers of 0.3.0, find a setting in the ConfigMap `skep-config`.
+/// Whether a setting is in the ConfigMap `skep-config`.
 pub(crate) fn is_published(key: &Key) -> bool {
     matches!(key.scope, Scope::Fixed | Scope::Inherited) || PUBLISHED.contains(&key.name)
 }
@@ -160,13 +160,13 @@ impl Record {
         stale.chain(self.older_servers()).collect()
     }
 
-    /// Names the servers that would ignore a change.
+    /// Names the servers whose first start with this record could undo a change.
     pub(crate) fn older_servers(&self) -> Option<String> {
         let ids: Vec<String> = self.older.iter().map(|member| format!("{member:016x}")).collect();
         (!ids.is_empty()).then(|| {
             format!(
-                "servers before version 0.4.0 ({}) follow only their own files: upgrade or remove these servers, and until then \
-                 keep the files of all servers alike",
+                "some servers ({}) last ran a version before 0.4.0, so their settings are unknown: start them with this version, or \
+                 remove them",
                 ids.join(", ")
             )
         })

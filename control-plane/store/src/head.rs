@@ -4,7 +4,7 @@
 //! head := revision:u64 compacted:u64 live:u64 digest:u64 last_log membership [requests]
 //! ```
 //!
-//! The remembered requests are there since version 2 of both formats, which is written only if there are any.
+//! The remembered requests are there since version 2 of both formats.
 
 use crate::{
     codec::{self, Malformed, Reader},
@@ -15,7 +15,7 @@ use crate::{
 
 /// The latest version of both formats.
 pub(crate) const VERSION: u32 = 2;
-/// The version without remembered requests.
+/// The version without remembered requests, which is only read.
 const PLAIN_VERSION: u32 = 1;
 
 /// The head of a state.
@@ -25,11 +25,6 @@ pub(crate) struct Head {
     pub(crate) applied: Option<LogId>,
     pub(crate) membership: StoredMembership,
     pub(crate) requests: Requests,
-}
-
-/// The version for a state with these requests.
-pub(crate) fn version(requests: &Requests) -> u32 {
-    if requests.is_empty() { PLAIN_VERSION } else { VERSION }
 }
 
 pub(crate) fn put(
@@ -45,9 +40,7 @@ pub(crate) fn put(
     }
     codec::put_opt_log_id(out, applied);
     codec::put_stored_membership(out, membership);
-    if !requests.is_empty() {
-        requests.encode(out);
-    }
+    requests.encode(out);
 }
 
 /// Reads the head of a file of this version.

@@ -67,7 +67,7 @@ async fn no_file_of_a_new_directory_holds_a_secret() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_directory_of_an_earlier_release_stays_readable_for_it() {
+async fn a_plain_directory_stays_plain_beside_a_cipher() {
     let dir = TempDir::new("encrypted-old");
     let store = open(&dir.0, &[]).await.unwrap();
     fill(&store).await;
@@ -79,7 +79,8 @@ async fn a_directory_of_an_earlier_release_stays_readable_for_it() {
     for (path, content) in files(&dir.0) {
         let name = path.file_name().unwrap().to_str().unwrap();
         if name.ends_with(".log") || name == "current" {
-            assert_eq!(content[8..16], [1_u8, 0, 0, 0, 0, 0, 0, 0], "version and codec of {name}");
+            let version = if name == "current" { 2 } else { 1 };
+            assert_eq!(content[8..16], [version, 0, 0, 0, 0, 0, 0, 0], "version and codec of {name}");
         }
     }
     let store = open(&dir.0, &[]).await.unwrap();

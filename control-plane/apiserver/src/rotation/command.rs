@@ -215,13 +215,7 @@ impl Command<'_> {
     /// # Errors
     /// If the files of the server cannot be read.
     pub async fn revoke_administrators(&self) -> Result<(), Status> {
-        let group = self
-            .until(PAUSE, async |_, client| {
-                // A server of an earlier release would write no new file.
-                ask(client, Method::GET, None).await?;
-                Ok(administrators::revoke(client).await?)
-            })
-            .await?;
+        let group = self.until(PAUSE, async |_, client| Ok(administrators::revoke(client).await?)).await?;
         let file = self.server.kubeconfig();
         self.until(PAUSE, async |_, _| match administrator_group(&file) {
             Some(found) if found == group => Ok(()),

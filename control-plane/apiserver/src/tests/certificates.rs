@@ -61,7 +61,7 @@ async fn requests_with_an_invalid_client_certificate_are_unauthorized() {
     assert_eq!(status(admin(&ca, now)).await, 200);
     assert_eq!(status(ca.kubelet_client(now).unwrap()).await, 401, "for agents");
     let released = ca.client(skep_pki::KUBELET_CLIENT, &["system:masters".to_owned()], now).unwrap();
-    assert_eq!(status(released).await, 401, "for agents, of an earlier release");
+    assert_eq!(status(released).await, 401, "for agents, whatever its groups");
     assert_eq!(status(admin(&other, now)).await, 401, "of another CA");
     let year = SignedDuration::from_hours(24 * 366);
     assert_eq!(status(admin(&ca, now - year)).await, 401, "expired");

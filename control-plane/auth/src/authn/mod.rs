@@ -44,7 +44,7 @@ use skep_macros::dyn_async;
 use skep_metrics::Exposition;
 use skep_object::{Meta, Object, Status};
 use skep_pki::tls::TlsError;
-use skep_pki::{KUBELET_CLIENT, MASTERS, certificate_user};
+use skep_pki::{KUBELET_CLIENT, certificate_user};
 use skep_registry::annotations::annotate;
 use skep_registry::cache::Caches;
 use skep_registry::hooks::{Authenticator, CertificateIdentity, ImpersonatedUser};
@@ -233,7 +233,8 @@ impl Authenticator for Authn {
         path: &str,
     ) -> Result<UserInfo, Status> {
         match self.presented_user(headers, certificate_identity).await? {
-            Some(user) if is_for_agents(&user, path) => Err(Status::unauthorized()),
+            // That user is only for connections to agents, whose addresses nodes choose.
+            Some(user) if user.name == KUBELET_CLIENT => Err(Status::unauthorized()),
             Some(user) => Ok(user),
             None if self.external.as_ref().is_none_or(|external| external.allows_anonymous(path)) => {
                 Ok(anonymous())
@@ -307,16 +308,6 @@ impl Authn {
             }
         }
     }
-}
-
-/// The path at which servers manage their membership.
-pub const SERVERS_PATH: &str = "/skep/v1/servers";
-
-/// Whether a user is only for connections to agents, whose addresses nodes choose. Servers of earlier releases have a group in that
-/// certificate, and pass requests about the servers on to the leader with it.
-fn is_for_agents(user: &UserInfo, path: &str) -> bool {
-    let is_forwarded = || path.strip_prefix(SERVERS_PATH).is_some_and(|rest| !rest.contains("keys"));
-    user.name == KUBELET_CLIENT && !(user.in_group(MASTERS) && is_forwarded())
 }
 
 /// Adds the group of all authenticated users, unless the user is in it or is anonymous.

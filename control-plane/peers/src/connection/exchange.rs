@@ -1,6 +1,6 @@
 //! The client's end of the stream of short messages.
 
-use super::Connection;
+use super::Channel;
 use crate::exchange::{Content, decode, encode};
 use crate::protocol::{EXCHANGE, RawCodec, reason};
 use bytes::Bytes;
@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use tokio::sync::{mpsc, oneshot};
 use tonic::client::Grpc;
-use tonic::{Code, Request, Streaming};
+use tonic::{Request, Streaming};
 
 const ENDED: &str = "the connection has ended";
 
@@ -32,22 +32,19 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    /// Begins the stream. None if the peer is of an earlier release, which does not know the method.
-    pub(crate) async fn open(mut grpc: Grpc<Connection>) -> Result<Option<Arc<Client>>, String> {
+    /// Begins the stream.
+    pub(crate) async fn open(mut grpc: Grpc<Channel>) -> Result<Arc<Client>, String> {
         let (messages, mut queue) = mpsc::unbounded_channel::<(u64, Weak<Unsent>)>();
         let request = stream::poll_fn(move |context| queue.poll_recv(context)).map(|(number, message)| {
             let message = message.upgrade().and_then(|message| message.lock().take());
             encode(number, message.ok_or_else(String::new))
         });
         let path = PathAndQuery::from_static(EXCHANGE);
-        let answers = match grpc.streaming(Request::new(request), path, RawCodec).await {
-            Ok(response) => response.into_inner(),
-            Err(status) if status.code() == Code::Unimplemented => return Ok(None),
-            Err(status) => return Err(reason(&status)),
-        };
+        let response = grpc.streaming(Request::new(request), path, RawCodec).await;
+        let answers = response.map_err(|status| reason(&status))?.into_inner();
         let callers: Arc<Callers> = Arc::new(Mutex::new(Some(HashMap::new())));
         tokio::spawn(receive(answers, callers.clone()));
-        Ok(Some(Arc::new(Client { messages, last: AtomicU64::new(0), callers })))
+        Ok(Arc::new(Client { messages, last: AtomicU64::new(0), callers }))
     }
 
     pub(crate) fn is_open(&self) -> bool {

@@ -44,26 +44,22 @@ impl From<String> for Failure {
 /// An open connection. Clones share it; it is closed when the last one is dropped.
 #[derive(Clone, Debug)]
 pub(crate) struct Connection {
-    sender: SendRequest<Body>,
-    /// For short messages. None if the peer is of an earlier release.
-    exchange: Option<Arc<exchange::Client>>,
+    channel: Channel,
+    /// For short messages.
+    exchange: Arc<exchange::Client>,
 }
 
 impl Connection {
     /// Whether it can take requests.
     pub(crate) fn is_open(&self) -> bool {
-        !self.sender.is_closed() && self.exchange.as_ref().is_none_or(|exchange| exchange.is_open())
-    }
-
-    fn grpc(self) -> Grpc<Connection> {
-        Grpc::with_origin(self, Uri::from_static("https://skep-peer")).max_decoding_message_size(MAX_MESSAGE)
+        !self.channel.0.is_closed() && self.exchange.is_open()
     }
 
     /// Sends a single message, which is taken when it can be sent, and returns its answer.
     pub(crate) async fn call(self, message: Arc<Unsent>) -> Result<Bytes, String> {
         let is_short = message.lock().as_ref().is_some_and(|message| message.len() <= MAX_SHORT);
-        if let Some(exchange) = self.exchange.as_ref().filter(|_| is_short) {
-            return exchange.call(&message).await;
+        if is_short {
+            return self.exchange.call(&message).await;
         }
         let message = std::iter::from_fn(move || message.lock().take());
         self.request(CALL, stream::iter(message)).await
@@ -76,24 +72,35 @@ impl Connection {
         messages: impl Stream<Item = Bytes> + Send + 'static,
     ) -> Result<Bytes, String> {
         let request = tonic::Request::new(messages);
-        match self.grpc().client_streaming(request, PathAndQuery::from_static(path), RawCodec).await {
+        let path = PathAndQuery::from_static(path);
+        match self.channel.grpc().client_streaming(request, path, RawCodec).await {
             Ok(response) => Ok(response.into_inner()),
             Err(status) => Err(reason(&status)),
         }
     }
 }
 
-impl GrpcService<Body> for Connection {
+/// The transport of gRPC calls.
+#[derive(Clone, Debug)]
+pub(crate) struct Channel(SendRequest<Body>);
+
+impl Channel {
+    fn grpc(self) -> Grpc<Channel> {
+        Grpc::with_origin(self, Uri::from_static("https://skep-peer")).max_decoding_message_size(MAX_MESSAGE)
+    }
+}
+
+impl GrpcService<Body> for Channel {
     type ResponseBody = Incoming;
     type Error = hyper::Error;
     type Future = BoxFuture<Result<http::Response<Incoming>, hyper::Error>>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), hyper::Error>> {
-        self.sender.poll_ready(context)
+        self.0.poll_ready(context)
     }
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        Box::pin(self.sender.send_request(request))
+        Box::pin(self.0.send_request(request))
     }
 }
 
@@ -138,7 +145,7 @@ async fn open(address: &str, tls: Arc<ClientConfig>) -> io::Result<Connection> {
             tracing::debug!(%error, "connection to a peer ended");
         }
     });
-    let connection = Connection { sender, exchange: None };
-    let exchange = exchange::Client::open(connection.clone().grpc()).await.map_err(io::Error::other)?;
-    Ok(Connection { exchange, ..connection })
+    let channel = Channel(sender);
+    let exchange = exchange::Client::open(channel.clone().grpc()).await.map_err(io::Error::other)?;
+    Ok(Connection { channel, exchange })
 }

@@ -48,7 +48,7 @@ impl Current {
 
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut out = MAGIC.to_vec();
-        codec::put_u32(&mut out, head::version(&self.requests));
+        codec::put_u32(&mut out, VERSION);
         codec::put_u32(&mut out, self.codec.id());
         codec::put_u64(&mut out, self.generation);
         head::put(&mut out, self.fingerprint, self.applied.as_ref(), &self.membership, &self.requests);

@@ -316,14 +316,11 @@ fn remembered_requests_survive_a_restart() {
     let mut log = Vec::new();
     random_entries(&mut Random::new(2), &shared, &mut log, 20);
     checkpoints.write(&shared).unwrap();
-    let version = || fs::read(dir.path().join("current")).unwrap()[8];
-    assert_eq!(version(), 1, "earlier releases can read it");
     let id = RequestId { session: 1, sequence: 1 };
     let request = Request { id, settled: 1, term: None, txn: Txn::default() };
     let entry = entry(log.len() as u64, Command::Request(Box::new(request)));
     let first = apply_entry(&mut shared.state.write(), &entry);
     checkpoints.write(&shared).unwrap();
-    assert_eq!(version(), 2);
     drop((checkpoints, shared));
     let (_, shared) = open(dir.path());
     random_entries(&mut Random::new(3), &shared, &mut log, 20);

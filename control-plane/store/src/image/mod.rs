@@ -240,7 +240,7 @@ impl<'a> Chunks<'a> {
     fn put_first(&self, out: &mut Vec<u8>) {
         let View { applied, membership, requests, fingerprint, .. } = self.view;
         out.extend_from_slice(MAGIC);
-        codec::put_u32(out, head::version(requests));
+        codec::put_u32(out, VERSION);
         codec::put_u32(out, self.values.codec().id());
         head::put(out, *fingerprint, applied.as_ref(), membership, requests);
     }

@@ -96,8 +96,6 @@ fn damaged_reordered_or_missing_chunks_are_errors() {
 #[test]
 fn remembered_requests_are_part_of_a_snapshot() {
     let shared = filled(5, 20);
-    let version = |shared: &Arc<Shared>| chunks(&View::new(shared), || ())[0][9 + MAGIC.len()];
-    assert_eq!(version(&shared), 1, "a store without requests can send it to an earlier release");
     let id = RequestId { session: 3, sequence: 4 };
     let request = Request { id, settled: 1, term: None, txn: Txn::default() };
     {
@@ -105,7 +103,6 @@ fn remembered_requests_are_part_of_a_snapshot() {
         assert_eq!(state.requests.look_up(20, &request), Status::New);
         state.requests.remember(id, Decision::Committed(9));
     }
-    assert_eq!(version(&shared), 2);
     let received = assemble(&chunks(&View::new(&shared), || ())).unwrap().unwrap();
     assert_eq!(received.requests, shared.state.read().requests);
 }
