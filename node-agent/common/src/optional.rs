@@ -1,4 +1,4 @@
-//! Follows a small collection that the API server may lack: an older Skep server, or another one without the chart's definitions.
+//! Follows a small collection that the API server may lack, such as one of another distribution without the chart's definitions.
 
 use crate::tasks;
 use skep_client::{Client, Collection, CollectionUpdate, Follower, ListOptions, WatchEvent};

@@ -237,15 +237,10 @@ async fn pass_on(start: impl Fn() -> Follower, source: Source, sender: mpsc::Sen
     loop {
         let update = match (follower.next_update().await, &source) {
             (Ok(update), _) => Some(update),
-            // Nobody has applied the kind's definition. Servers of earlier versions do not let the gateway read Middlewares.
-            (Err(status), Source::All(kind))
-                if kind.is_custom() && status.code == 404
-                    || *kind == Kind::Middleware && status.code == 403 =>
-            {
+            // Nobody has applied the kind's definition.
+            (Err(status), Source::All(kind)) if kind.is_custom() && status.code == 404 => {
                 Some(CollectionUpdate::Page { items: Vec::new(), is_first: true, is_last: true })
             }
-            // Nor Traefik's other kinds. Their known objects stay, since an Ingress would be open without them.
-            (Err(status), Source::All(kind)) if kind.is_of_traefik() && status.code == 403 => None,
             // The role follows the routes by some milliseconds.
             (Err(status), Source::One(_)) if status.code == 403 && began.elapsed() < PATIENCE => {
                 tokio::time::sleep(delays.failed()).await;

@@ -95,7 +95,7 @@ impl Loss {
             .await
             {
                 Ok(Ok(FlowHistory { timeline: Some(timeline), .. })) => Ok(timeline),
-                Ok(Ok(_)) => Err("its agent is too old; upgrade the node".to_owned()),
+                Ok(Ok(_)) => Err(agents::NO_FIGURES.to_owned()),
                 Ok(Err(failure)) => Err(failure.message),
                 Err(_) => Err(agents::late(LOSS_LIMIT).message),
             };

@@ -83,9 +83,8 @@ impl Record {
 /// Name of a pod's first interface. Others are additional ones of the same pod.
 pub const MAIN_INTERFACE: &str = "eth0";
 
-// Files with an IPv6 address can be read by older agents, which ignore it.
 const FORMAT: u32 = 1;
-/// Extension of the second file of a record, which older agents ignore.
+/// Extension of the second file of a record.
 const COPY: &str = "copy";
 
 /// Pod CIDRs of a node: IPv4, and IPv6 in dual-stack clusters.

@@ -171,10 +171,6 @@ impl Network {
         for r in all {
             match veth::host_index(&r.host_ifname).await {
                 Ok(Some(i)) => {
-                    // Older agents left it as it was for pods without IPv6.
-                    if let Err(error) = veth::configure_host_ipv6(&r.host_ifname, r.ip6.is_some()) {
-                        tracing::warn!(%error, "cannot refuse router advertisements of a pod");
-                    }
                     if let Err(error) = self.dataplane.attach(&attachment(&r, i)) {
                         tracing::warn!(interface = %r.host_ifname, %error, "cannot attach eBPF programs");
                         complete = false;

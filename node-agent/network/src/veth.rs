@@ -78,7 +78,7 @@ fn configure_ipv6(interface: &str, forwards: bool) -> io::Result<()> {
 
 /// Configures IPv6 on the host end, so that the pod cannot become the host's router by an advertisement. For a pod without an IPv6
 /// address it is disabled, which also removes the routes and addresses that the host has learned there. Idempotent.
-pub(crate) fn configure_host_ipv6(interface: &str, pod_has_ipv6: bool) -> io::Result<()> {
+fn configure_host_ipv6(interface: &str, pod_has_ipv6: bool) -> io::Result<()> {
     if pod_has_ipv6 {
         return configure_ipv6(interface, true);
     }

@@ -455,7 +455,7 @@ fn is_entry_of(entry: &NeighbourMessage, ip: Ipv4Addr) -> bool {
 }
 
 #[test]
-fn host_accepts_no_router_advertisements_from_new_or_adopted_pods() {
+fn host_accepts_no_router_advertisements_from_pods() {
     for has_ipv6 in [false, true] {
         isolated(async move |_| {
             let (pod, dir) = (PodNamespace::new(), tempfile::tempdir().unwrap());
@@ -470,18 +470,6 @@ fn host_accepts_no_router_advertisements_from_new_or_adopted_pods() {
             let settings = || files.clone().map(|file| std::fs::read_to_string(file).unwrap());
             let expected = ["0\n", if has_ipv6 { "0\n" } else { "1\n" }];
             veth::create(&pod_record, None, None, Default::default()).await.unwrap();
-            assert_eq!(settings(), expected);
-            // The kernel's defaults, as older agents have left them.
-            std::fs::write(&files[0], "1").and_then(|()| std::fs::write(&files[1], "0")).unwrap();
-            let config = Config {
-                data_dir: dir.path().to_owned(),
-                socket: dir.path().join("cni.sock"),
-                conf_dir: dir.path().join("net.d"),
-                bin_dir: dir.path().join("bin"),
-                node: Sources::default(),
-                uplink: None,
-            };
-            assert!(Network::open(config, Arc::new(NoPrograms)).unwrap().adopt().await);
             assert_eq!(settings(), expected);
         });
     }

@@ -290,7 +290,7 @@ pub struct FlowHistory {
     pub events: Vec<FlowEvent>,
     /// How far back the node can tell.
     pub kept_seconds: u64,
-    /// With the parameter `step=SECONDS`: the figures of the same time. Older agents have none.
+    /// With the parameter `step=SECONDS`: the figures of the same time.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub timeline: Option<Timeline>,
 }

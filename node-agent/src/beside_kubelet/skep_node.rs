@@ -40,21 +40,13 @@ pub(super) async fn wait_for_kubelet(flags: &Flags, client: &HttpClient) {
     tracing::info!("a kubelet runs this node now");
 }
 
-/// Whether Skep's agent runs the pods of a node. Retries until the API server answers. Without the right to read the node's lease, which
-/// older versions of the chart do not grant, it assumes a kubelet.
+/// Whether Skep's agent runs the pods of a node. Retries until the API server answers.
 async fn is_skep_node(client: &HttpClient, node: &str) -> bool {
     let leases = Collection::of("coordination.k8s.io", "v1", "leases").within("kube-node-lease");
     let mut has_warned = false;
     loop {
         match client.get(&leases.object(node)).await {
             Ok(lease) => return is_renewed_by_skep(&lease.value()),
-            Err(error) if error.code == 403 => {
-                tracing::warn!(
-                    error = %error.message,
-                    "cannot read the node's lease: assuming that a kubelet runs the node; upgrade the chart together with its image"
-                );
-                return false;
-            }
             Err(error) if !std::mem::replace(&mut has_warned, true) => {
                 tracing::warn!(
                     error = %error.message,

@@ -54,9 +54,6 @@ struct Row {
 
 fn call(api: &Api, changes: Option<&Value>) -> Result<Report> {
     match api.call(if changes.is_some() { Method::PATCH } else { Method::GET }, PATH, changes) {
-        Err(refusal) if refusal.code == 404 => {
-            bail!("this machine's server is older than skep: run `systemctl restart skep-server`")
-        }
         Err(refusal) if refusal.code == 503 => bail!("{refusal}: see `skep status`"),
         Err(refusal) if refusal.code >= 500 => bail!("{refusal}: see `journalctl -u skep-server`"),
         answer => serde_json::from_value(answer?).context("skep-server is of another version than skep"),

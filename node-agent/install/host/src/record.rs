@@ -184,7 +184,7 @@ mod tests {
         let first = record(&json!({}));
         let read: Record = serde_json::from_value(first.clone()).unwrap();
         assert!(read.is_founder());
-        assert_eq!(serde_json::to_value(&read).unwrap(), first, "an older version can read it again");
+        assert_eq!(serde_json::to_value(&read).unwrap(), first);
     }
 
     #[test]

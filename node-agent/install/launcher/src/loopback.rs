@@ -4,7 +4,7 @@ use anyhow::{Context, Result};
 use skep_machine::{Paths, files};
 use std::path::{Path, PathBuf};
 
-/// The target of the link. It is a copy, so that it keeps working after a downgrade: earlier versions of `skep-cni` cannot act as `loopback`.
+/// The target of the link, a copy of `skep-cni`. Its name tells Skep's link from those of others.
 const COPY: &str = "skep-loopback";
 /// The plugins of Debian and of RPM distributions. Earlier versions linked them, but no package of Skep keeps them installed.
 const OF_DISTRIBUTIONS: [&str; 2] = ["/usr/lib/cni/loopback", "/usr/libexec/cni/loopback"];

@@ -53,8 +53,7 @@ fn unchanged(_: &Key, arg: Arg) -> Arg {
 }
 
 fn joining(key: &Key) -> bool {
-    // Commands for earlier versions may have the sizes of masks.
-    key.scope != Scope::Fixed || key.name.starts_with("node-cidr-mask-size-")
+    key.scope != Scope::Fixed
 }
 
 fn only_for_servers(key: &Key, arg: Arg) -> Arg {

@@ -4,7 +4,6 @@ mod metrics_token;
 
 use crate::agents::metrics_token::with_token;
 use bytes::Bytes;
-use http::header::CONTENT_TYPE;
 use http::{Method, Response};
 use hyper::body::Incoming;
 use serde::de::DeserializeOwned;
@@ -22,6 +21,9 @@ const PORT_BESIDE_KUBELET: u16 = 10_246;
 
 /// The time that nodes keep, in seconds.
 pub(crate) const HOUR: u32 = 3600;
+
+/// The problem of an answer to [`history`] without a timeline.
+pub(crate) const NO_FIGURES: &str = "its agent has sent no figures; see the agent's log";
 
 /// Time after which a node is given up, if there is another sign that it is lost.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(2);
@@ -91,10 +93,6 @@ pub(crate) async fn read<T: DeserializeOwned>(
 ) -> Result<T, Failure> {
     let work = async {
         let response = open(client, node, path).await?;
-        // An agent ignores the parameters that it does not know.
-        if response.headers().get(CONTENT_TYPE).is_some_and(|kind| kind == "application/x-ndjson") {
-            return Err(Failure::new("its agent is too old to keep events; upgrade the node"));
-        }
         collect(response, MAX_RESPONSE).await.map_err(|status| Failure::new(status.message))
     };
     let body = in_time(client.timeout(), work).await?;
@@ -141,7 +139,7 @@ async fn open(client: &HttpClient, node: &str, path: &str) -> Result<Response<In
                 }
                 let message = format!(
                     "cannot reach Skep's agent on this node: {}; install the Helm chart, and set metricsBindAddress to an address that the API \
-                     server can reach; if the agent is older than kubectl-skep, upgrade the agent",
+                     server can reach",
                     failure.message.trim()
                 );
                 Failure { message, ..failure }

@@ -100,9 +100,9 @@ pub(super) struct History {
 impl History {
     /// Adds the answer of a node.
     pub(super) fn add(&mut self, node: &str, answer: Result<FlowHistory, String>, known: Known<'_>) {
-        let too_old = || "its agent is too old to keep figures; upgrade the node".to_owned();
+        let missing = || crate::agents::NO_FIGURES.to_owned();
         let Timeline { at, subjects, intervals, counted, .. } =
-            match answer.and_then(|history| history.timeline.ok_or_else(too_old)) {
+            match answer.and_then(|history| history.timeline.ok_or_else(missing)) {
                 Ok(timeline) => timeline,
                 Err(problem) => return self.problems.push(format!("node {node}: {problem}")),
             };

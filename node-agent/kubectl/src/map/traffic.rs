@@ -24,7 +24,7 @@ fn sums_of(edge: &EdgeReport) -> [f64; FIGURES] {
         edge.retransmitted as f64,
         edge.connect_seconds,
         edge.rtt_seconds + edge.open_rtt_seconds,
-        // Each connection has one at its end. Older agents report no others.
+        // Each connection has one at its end.
         (edge.closed + edge.open_rtts) as f64,
         edge.segments as f64,
     ]
@@ -91,7 +91,7 @@ pub(super) struct Edge {
 #[derive(Clone, Copy)]
 struct Namer<'a> {
     known: Known<'a>,
-    /// Empty for older agents, whose API servers are known only behind their Service.
+    /// If it is empty, API servers are known only behind their Service.
     api_servers: &'a [SocketAddr],
 }
 

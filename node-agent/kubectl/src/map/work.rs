@@ -211,7 +211,7 @@ impl Connections {
         Self::new(opened, failed, rate(rates.retransmitted), rate(rates.segments))
     }
 
-    /// The figures from single rates. Older agents report no segments.
+    /// The figures from single rates.
     pub(super) fn new(opened: f64, failed: f64, retransmitted: f64, segments: f64) -> Self {
         let is_notable = segments > 0.0 && suggests_loss(retransmitted, segments, FEWEST_RETRANSMISSIONS);
         let retransmitted_share = is_notable.then(|| (retransmitted / segments).min(1.0));

@@ -3,7 +3,7 @@
 pub mod member;
 pub mod peer_address;
 
-use crate::api::{self, Api, Refusal};
+use crate::api::{self, Api};
 use crate::record::Record;
 use anyhow::{Context, Result, anyhow, bail};
 use serde::Deserialize;
@@ -94,12 +94,7 @@ pub fn client(own: &Config, url: &str) -> Result<Api> {
 
 /// The list of one of the servers.
 pub fn read(api: &Api) -> Result<Vec<Server>> {
-    let answer = match api.get(PATH) {
-        Ok(answer) => answer,
-        // A server of an earlier version, which is always alone.
-        Err(Refusal { code: 404, .. }) => return Ok(Vec::new()),
-        Err(refusal) => return Err(refusal).context("the servers of the cluster cannot be listed"),
-    };
+    let answer = api.get(PATH).context("the servers of the cluster cannot be listed")?;
     serde_json::from_value(answer["servers"].clone()).context("the list of the cluster's servers is invalid")
 }
 

@@ -70,8 +70,8 @@ pub fn add(paths: &Paths, settings: &mut Settings, record: &Record) -> Result<()
     }
 }
 
-/// The default on a machine with this address. A server without others starts also where it cannot listen for them, because those of
-/// earlier versions did not listen.
+/// The default on a machine with this address. A server without others starts also where it cannot listen for them, because it works
+/// without that.
 fn default(
     ip: IpAddr,
     has_others: bool,

@@ -132,7 +132,7 @@ pub fn join(paths: &Paths, target: &Target, mut flags: Settings) -> Result<()> {
     Ok(())
 }
 
-/// A problem if the server cannot connect to this machine's agent. Servers of earlier releases do not tell.
+/// A problem if the server cannot connect to this machine's agent.
 fn unreachable(as_node: &Api) -> Option<String> {
     const ATTEMPTS: usize = 2;
     let attempt = |_| as_node.get(REACH_PATH).err().filter(|refusal| refusal.code == 409);
@@ -221,9 +221,7 @@ fn read_cluster(
             bail!("the token has expired, was deleted or is not accepted: {}", discovery::NEW_TOKEN)
         }
         Err(refusal) if refusal.code == 404 => {
-            bail!(
-                "the server has no ConfigMap kube-system/skep-config: it is older than this machine's skep, or not a Skep server"
-            )
+            bail!("the server has no ConfigMap kube-system/skep-config: check that it is a Skep server")
         }
         Err(refusal) => return Err(refusal).context("the cluster's settings cannot be read"),
     };

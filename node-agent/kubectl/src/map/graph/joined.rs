@@ -125,7 +125,7 @@ fn add_refusals<'a>(all: &mut Vec<Joined<'a>>, traffic: &'a Traffic, now: f64) {
     let accepting: HashSet<_> = connected.map(|joined| server(joined.pair)).collect();
     for joined in all {
         joined.policies = refusals.get(joined.pair).copied().map_or(&[], |refusal| &refusal.policies);
-        // Older agents report no refusals. There it is one if the server accepts others, but never this client.
+        // Nodes do not report the refusals of another CNI plugin. There it is one if the server accepts others, but never this client.
         let is_singled_out = !joined.totals.is_connected() && accepting.contains(&server(joined.pair));
         joined.is_refused = !joined.policies.is_empty() || is_singled_out;
     }

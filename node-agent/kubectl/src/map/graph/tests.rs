@@ -132,7 +132,6 @@ fn pods_on_excluded_nodes_are_marked_while_a_node_that_answers_excludes_them() {
 fn round_trip_times_are_those_of_open_and_ended_connections() {
     let ended = |count: u64| EdgeReport { rtt_seconds: count as f64 / 100.0, ..edge(count) };
     let with_open = EdgeReport { open_rtt_seconds: 0.15, open_rtts: 5, ..ended(10) };
-    // An older agent does not report those of open connections.
     for (report, expected) in [(ended(10), 0.01), (with_open, 0.25 / 15.0)] {
         let mut cluster = Cluster::default();
         cluster.report("a", 0, &[edge(0)]);
@@ -366,7 +365,7 @@ fn an_api_server_without_an_agent_is_not_outside() {
     let webhook = EdgeReport { client: machine.clone(), ..edge(1) };
     let edges = [EdgeReport { service, service_id: 1, ..direct(6443) }, direct(6443), direct(22), webhook];
     let mut cluster = Cluster::default();
-    // An older agent does not report the servers.
+    // This agent does not know the servers.
     cluster.report("a", 0, &edges);
     assert!(link(&cluster.graph(0.0), "service/default/kubernetes", "apiserver/server").is_object());
 

@@ -166,7 +166,7 @@ fn since_tells_what_the_nodes_cannot() {
         "shop/api http 1.0/s 10.0%",
         "n1 has only the last 3m0s: an agent keeps",
         "n1 has omitted figures",
-        "node n2: its agent is too old to keep figures; upgrade the node",
+        "node n2: its agent has sent no figures",
     ] {
         assert!(text.contains(expected), "{expected} in {text}");
     }

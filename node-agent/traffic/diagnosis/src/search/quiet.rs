@@ -206,14 +206,14 @@ impl Search<'_> {
     pub(super) fn unseen(&self) -> Vec<String> {
         let (mut unseen, window) = (self.facts.unseen.clone(), &self.scope.window);
         let reach = self.front.reach(self.facts, self.traffic, window.end);
-        let (mut silent, mut old, mut short, mut full) =
+        let (mut silent, mut empty, mut short, mut full) =
             (BTreeMap::<_, Vec<_>>::new(), Vec::new(), Vec::new(), Vec::new());
         let mut answered = BTreeSet::new();
         for (name, node) in &self.facts.nodes {
             match node.history.as_ref().map(|history| history.as_ref().map(|history| &history.timeline)) {
                 None => {}
                 Some(Err(why)) => silent.entry(why).or_default().push(name),
-                Some(Ok(None)) => old.push(name),
+                Some(Ok(None)) => empty.push(name),
                 Some(Ok(Some(timeline))) => {
                     answered.insert(name);
                     let kept = timeline.intervals.first().map_or(0.0, |interval| interval.from);
@@ -229,8 +229,8 @@ impl Search<'_> {
             let noun = if nodes.len() == 1 { "Node" } else { "Nodes" };
             format!("{noun} {}: {}.", listed(nodes), why.trim().trim_end_matches('.'))
         }));
-        if !old.is_empty() {
-            unseen.push(format!("The agent of {} keeps no figures; upgrade it.", listed(old)));
+        if !empty.is_empty() {
+            unseen.push(format!("The agent of {} has sent no figures.", listed(empty)));
         }
         let pods = Vec::from_iter(
             reach.iter().flat_map(|(party, _)| self.pods(party)).filter(|pod| pod.is_live() && pod.is_ready),
