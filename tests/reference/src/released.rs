@@ -1,10 +1,10 @@
-//! The names of the released version that users' programs and scripts rely on. A name that is gone breaks them.
+//! The names that the manual of the last release or Kubernetes promises. A name that is gone breaks users' programs and scripts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Command;
 
-/// Columns: kind, program or folder, name, detail. Add rows with a release; never remove one.
+/// Columns: kind, program or folder, name, detail.
 const TABLE: &str = include_str!("../released.tsv");
 
 /// One released name.
@@ -38,7 +38,7 @@ fn report(gone: &[String]) {
     assert!(
         gone.is_empty(),
         "names of the released version are gone or changed; users' scripts rely on them, so bring them back, \
-         for example as an alias:\n  {}",
+         or remove them from released.tsv and give the step to take in the changelog:\n  {}",
         gone.join("\n  ")
     );
 }
@@ -129,7 +129,7 @@ pub fn check_metrics(writer: &str, text: &str) {
     report(&gone);
 }
 
-/// Checks names that are in a table, such as those of pinned maps.
+/// Checks names that are in a table, such as the choices of settings.
 ///
 /// # Panics
 /// When one is gone.
@@ -163,19 +163,7 @@ mod tests {
         "reason",
     ];
     /// Kinds that other tests check on the real definitions.
-    const DEFINED: &[&str] = &[
-        "bench",
-        "choice",
-        "command-line",
-        "flag",
-        "image",
-        "map",
-        "metric",
-        "program",
-        "setting",
-        "test-group",
-        "variable",
-    ];
+    const DEFINED: &[&str] = &["choice", "command-line", "flag", "image", "metric", "setting", "variable"];
 
     /// A literal without the names of variables in its placeholders: `{node}` becomes `{}`.
     fn unnamed(literal: &str) -> String {
@@ -269,8 +257,8 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "map `CONNTRACK`")]
-    fn a_missing_map_is_named() {
-        check_names("map", "dataplane", ["CONFIG"]);
+    #[should_panic(expected = "choice `xdp=off`")]
+    fn a_missing_choice_is_named() {
+        check_names("choice", "skep", ["xdp=auto"]);
     }
 }

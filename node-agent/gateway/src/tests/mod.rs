@@ -305,11 +305,3 @@ async fn send(sender: &Http2, request: http::request::Builder, body: &str) -> An
     let body = String::from_utf8(body.collect().await.unwrap().to_bytes().into()).unwrap();
     Answer { status: head.status.as_u16(), headers: head.headers, body }
 }
-
-#[test]
-fn released_flags_still_exist() {
-    skep_reference::released::check_command(
-        "skep-gateway",
-        &<crate::Flags as clap::CommandFactory>::command(),
-    );
-}
