@@ -311,7 +311,7 @@ fn what_is_not_seen_is_said_and_not_taken_for_healthy() {
         answer.unseen.concat()
     };
     assert!(blind(&|node| node.history = Some(Err("no answer".into()))).contains("n0, n1 and n2: no answer"));
-    assert!(blind(&|node| node.history = Some(Ok(Default::default()))).contains("upgrade"));
+    assert!(blind(&|node| node.history = Some(Ok(Default::default()))).contains("has sent no figures"));
     let uncounted = blind(&|node| {
         let timeline = node.history.as_mut().unwrap().as_mut().unwrap().timeline.as_mut().unwrap();
         timeline.counted.clear();
