@@ -30,7 +30,7 @@ pub struct KernelFiles {
 /// # Errors
 /// When it cannot be downloaded, or has an unexpected version.
 pub fn kernel(layout: &Layout, kernel: &Kernel, refresh: bool) -> Result<KernelFiles> {
-    let name = format!("kernels/{}", kernel.suite);
+    let name = format!("kernel-{}", kernel.suite);
     let inputs = [&[PACKAGE], PARTS, MODULES].concat();
     if refresh {
         Derived::ensure(layout, &name, &inputs, |_| Ok(()))?.discard()?;

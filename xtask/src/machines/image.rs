@@ -53,7 +53,7 @@ impl Image {
             (emulator.version()?, package_inputs(suite), configuration_inputs(suite));
         let own = [&version, &packages, &configuration, DISK_FEATURES, INIT, computer.kernel, computer.cpu];
         let inputs = [&own, MODULES, HARDWARE, computer.options].concat();
-        let folder = Derived::ensure(layout, &format!("machines/{}", suite.name), &inputs, |dir| {
+        let folder = Derived::ensure(layout, &format!("machine-{}", suite.name), &inputs, |dir| {
             let system = System::ensure(layout, suite)?;
             let step = Step::begin(format!("making the disk of {}", suite.title));
             let tree = dir.join("tree");

@@ -41,7 +41,7 @@ impl Kernel {
         let suite = &SUITES[0];
         let emulator = Emulator::ensure(layout, suite.computer.architecture).map_err(CannotRun::because)?;
         let inputs = [&package_inputs(suite), INIT, &MODULES.join(" ")];
-        let files = Derived::ensure(layout, "machines/sctp", &inputs, |dir| {
+        let files = Derived::ensure(layout, "kernel-sctp", &inputs, |dir| {
             let (system, tree) = (System::ensure(layout, suite)?, dir.join("tree"));
             system.unpack(&tree, &["usr/share", "var"])?;
             system.write_boot_files(&tree, INIT, MODULES, dir)?;

@@ -53,7 +53,7 @@ pub(super) struct System {
 impl System {
     /// Installs the packages, unless that was done before.
     pub(super) fn ensure(layout: &Layout, suite: &'static Suite) -> Result<Self> {
-        let name = format!("machines/{}-packages", suite.system);
+        let name = format!("debian-{}", suite.system);
         let folder = Derived::ensure(layout, &name, &[&package_inputs(suite)], |dir| install(suite, dir))?;
         Ok(Self { folder, suite })
     }
