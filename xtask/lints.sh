@@ -17,23 +17,13 @@ is_linted() {
     esac
 }
 
-# `cargo xtask` links this folder to the cache, so that rustc's intermediate results outlast the checkout.
-for argument; do
-    shift
-    case $argument in
-    incremental=*/debug/incremental)
-        cache=${argument#incremental=}
-        cache=${cache%/debug/incremental}/incremental-cache
-        [ ! -O "$cache" ] || argument=incremental=$cache
-        ;;
-    esac
-    set -- "$@" "$argument"
-done
-
 if is_linted "$@"; then
     driver=$("$1" --print sysroot)/bin/clippy-driver
-    [ ! -x "$driver" ] || exec "$driver" "$@"
-    text="not linted: run 'rustup component add clippy' and 'cargo clean --workspace'"
-    printf '{"level":"warning","message":"%s","rendered":"warning: %s\\n","spans":[],"children":[]}\n' "$text" "$text" >&2
+    if [ -x "$driver" ]; then
+        set -- "$driver" "$@"
+    else
+        text="not linted: run 'rustup component add clippy' and 'cargo clean --workspace'"
+        printf '{"level":"warning","message":"%s","rendered":"warning: %s\\n","spans":[],"children":[]}\n' "$text" "$text" >&2
+    fi
 fi
-exec "$@"
+exec "${BASH_SOURCE[0]%/*}/incremental.sh" "$@"

@@ -10,10 +10,11 @@ use xtask_start::layout::Layout;
 fn main() -> ExitCode {
     let arguments: Vec<_> = env::args_os().skip(1).collect();
     let is_command = |name: &str| arguments.first().is_some_and(|first| first == name);
-    let only_shows = arguments.iter().any(|word| word == "--list" || word == "--help" || word == "-h");
+    let builds_nothing =
+        ["--list", "--repeat", "--help", "-h"].iter().any(|flag| arguments.iter().any(|word| word == flag));
     let layout = Layout::find();
     let mut cargo = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-    if is_command("release") && !only_shows || cache::is_off() {
+    if is_command("release") && !builds_nothing || cache::is_off() {
         if let Err(error) = cache::disconnect(&layout) {
             eprintln!("error: cannot remove the files from the cache: {error}; run `cargo clean`");
             return ExitCode::FAILURE;

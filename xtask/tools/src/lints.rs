@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::run::{passthrough, text};
 
-/// Runs a `cargo build`.
+/// Runs a build of cargo.
 ///
 /// # Errors
 /// When it fails, or the lints are turned off.
@@ -20,7 +20,7 @@ pub fn build(build: &mut Command) -> Result<()> {
     passthrough(build)
 }
 
-/// Repeats a finished `cargo build` to read its warnings.
+/// Repeats a finished build to read its warnings.
 ///
 /// # Errors
 /// With the text of each warning, once.
@@ -40,7 +40,7 @@ mod tests {
 
     use super::*;
     use crate::layout::Layout;
-    use crate::run::cargo;
+    use crate::run::{cargo, command};
 
     #[test]
     fn each_kind_of_target_is_linted_and_its_warnings_outlast_the_build() {
@@ -67,5 +67,51 @@ mod tests {
                 assert!(files.iter().all(|file| found.contains(file)), "{is_tested}: {found}");
             }
         }
+    }
+
+    #[test]
+    fn checkouts_share_intermediate_results_but_each_gets_its_own_program() {
+        let dir = tempfile::tempdir().unwrap();
+        let cache = dir.path().join("cache");
+        fs::create_dir(&cache).unwrap();
+        let build = |checkout: &str, word: &str| {
+            let root = dir.path().join(checkout);
+            let library = "pub mod same { pub fn sum(n: u8) -> u8 { (0..n).sum() } }\n\
+                           pub mod own { pub fn word() -> &'static str { include_str!(\"../word\") } }";
+            let scripts = ["xtask/lints.sh", "xtask/incremental.sh", ".cargo/config.toml"];
+            for (file, text) in [
+                (
+                    "Cargo.toml",
+                    "[package]\nname = 'a'\nedition = '2024'\n[workspace]\n[profile.dev]\ndebug = false\n",
+                ),
+                ("src/lib.rs", library),
+                ("src/main.rs", "fn main() { print!(\"{} {}\", a::own::word(), a::same::sum(3)) }"),
+                ("word", word),
+            ] {
+                fs::create_dir_all(root.join(file).parent().unwrap()).unwrap();
+                fs::write(root.join(file), text).unwrap();
+            }
+            for script in scripts {
+                fs::create_dir_all(root.join(script).parent().unwrap()).unwrap();
+                fs::copy(Layout::find().root.join(script), root.join(script)).unwrap();
+            }
+            fs::create_dir_all(root.join("target")).unwrap();
+            let _ = std::os::unix::fs::symlink(&cache, root.join("target/incremental-cache"));
+            let mut run = cargo();
+            run.current_dir(&root).args(["run", "--target-dir=target"]).env("CARGO_INCREMENTAL", "1");
+            assert_eq!(text(&mut run).unwrap(), format!("{word} 3"));
+            // rustc keeps an object file that it reuses, and replaces the others.
+            let objects =
+                text(command("find").arg(&cache).args(["-name", "*.o", "-printf", "%i %T@\n"])).unwrap();
+            BTreeSet::from_iter(objects.lines().map(str::to_owned))
+        };
+        let first = build("first", "one");
+        assert!(!first.is_empty());
+        assert_eq!(build("with space", "one"), first);
+        let other = build("other", "two");
+        assert!(!other.is_subset(&first) && !other.is_disjoint(&first));
+        // The same file again, and then an edit.
+        build("other", "two");
+        build("first", "three");
     }
 }

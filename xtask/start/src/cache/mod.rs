@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | `libraries-KEY` | the compiled libraries of other projects | copied into a new checkout |
 //! | `tools-KEY` | `target/tools` | copied into a new checkout |
-//! | `incremental/CRATE-ID` | rustc's intermediate results | used in place, by `xtask/lints.sh` |
+//! | `incremental/CRATE-ID` | rustc's intermediate results | used in place, by `xtask/incremental.sh` |
 //!
 //! Checkouts share no build directory. Cargo compares sources only by their times, so it could take the program of one checkout for
 //! that of another. rustc compares their contents.
@@ -164,8 +164,12 @@ impl Cache {
                 names(&layout.target.join(&folder)).into_iter().map(move |name| folder.join(name))
             };
             let mut folders = BTreeSet::from_iter(below(Path::new("tools")));
-            // Its programs contain their own paths.
-            folders.remove(Path::new("tools/ecosystem"));
+            // The first has programs that contain their own paths, and the others are large. No stage of the gate needs them.
+            folders.retain(|folder| {
+                !["tools/ecosystem", "tools/machine-"]
+                    .iter()
+                    .any(|start| folder.to_string_lossy().starts_with(start))
+            });
             let parts = folders.iter().flat_map(|folder| below(folder)).chain(folders.clone()).collect();
             self.keep(&tools, layout, &folders, &parts)?;
         }
@@ -205,8 +209,10 @@ impl Cache {
     /// Removes the entries that exceed the limit. The folder may have other files of the user, which stay.
     fn shrink(&self) -> io::Result<()> {
         let copies = names(&self.dir).into_iter().filter(|name| keys::is_key(&name.to_string_lossy()));
-        let crates =
-            names(&self.dir.join(INCREMENTAL)).into_iter().map(|name| Path::new(INCREMENTAL).join(name));
+        let crates = names(&self.dir.join(INCREMENTAL))
+            .into_iter()
+            .filter(|name| name != ".checkout")
+            .map(|name| Path::new(INCREMENTAL).join(name));
         let mut entries = Vec::new();
         for entry in copies.chain(crates).map(|name| self.dir.join(name)) {
             entries.push((fs::metadata(&entry)?.modified()?, entry));
