@@ -186,10 +186,11 @@ impl State {
                     "flows" if query.contains("&step=") => {
                         respond(&mut stream, 200, &self.timeline(node, query)?)
                     }
-                    // The agent of the second node is too old for that.
-                    "flows" if query == "since=600" && *node != "node-2" => {
-                        respond(&mut stream, 200, &history(node))
+                    "flows" if query == "since=600" && *node == "node-2" => {
+                        let busy = json!({"kind": "Status", "code": 503, "message": "the agent is busy"});
+                        respond(&mut stream, 503, &busy)
                     }
+                    "flows" if query == "since=600" => respond(&mut stream, 200, &history(node)),
                     "flows" => self.stream_events(stream, node),
                     _ => respond(&mut stream, 404, &Value::Null),
                 }

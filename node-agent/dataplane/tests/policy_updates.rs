@@ -6,9 +6,7 @@ use crate::common;
 
 use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, TcpListener, TcpStream, UdpSocket};
-use std::os::linux::net::TcpStreamExt as _;
 
-use aya::maps::{HashMap, Map, MapData};
 use common::node::{NEXT, Node, REDIRECT, V4, V6, both, pod, run, v4, v6};
 use common::packet::{Ip, Packet};
 use common::policies::{
@@ -261,16 +259,6 @@ fn connect(from: &Netns, to: (IpAddr, u16), listener: &TcpListener) -> [TcpStrea
     ends
 }
 
-/// Leaves the entries of pods' addresses as agents write them that do not know the IDs of namespaces.
-fn forget_namespaces(sandbox: &Sandbox) {
-    let map = Map::HashMap(MapData::from_pin(sandbox.map("ENDPOINTS")).unwrap());
-    let mut map: HashMap<_, [u8; 16], [u8; 16]> = map.try_into().unwrap();
-    for (key, mut value) in map.iter().map(Result::unwrap).collect::<Vec<_>>() {
-        value[14..].fill(0);
-        map.insert(key, value, 0).unwrap();
-    }
-}
-
 #[test]
 fn connections_without_a_record_continue_whichever_side_sends_first() {
     world::both(|sandbox, p| {
@@ -306,12 +294,9 @@ fn connections_without_a_record_continue_whichever_side_sends_first() {
         check("through the network stack");
         drop(node.dataplane);
         check("without an agent");
-        // Otherwise a delayed acknowledgment could be sent while neither connections nor namespaces are known.
-        connections.iter().flat_map(|(_, ends)| ends).for_each(|end| end.set_quickack(true).unwrap());
-        forget_namespaces(sandbox);
         let dataplane =
             Dataplane::open(Config { uplinks: wire::uplinks("uplink"), ..sandbox.config() }).unwrap();
-        check("after an upgrade");
+        check("with the next agent");
         assert_eq!(drops(&dataplane, DropReason::Policy), 0);
     });
 }

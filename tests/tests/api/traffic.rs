@@ -237,7 +237,10 @@ fn flows_of_the_last_minutes_are_merged_and_what_is_missing_is_told() -> Result<
     assert_eq!(running.0.wait()?.code(), Some(1));
     let errors = errors(&cluster);
     assert!(errors.starts_with("node-1 has only the last 3m0s, and 1 more node"), "{errors}");
-    assert!(errors.contains("node-2: its agent is too old to keep events; upgrade the node"), "{errors}");
+    assert!(
+        errors.lines().any(|line| line.contains("node-2") && line.contains("the agent is busy")),
+        "{errors}"
+    );
     Ok(())
 }
 

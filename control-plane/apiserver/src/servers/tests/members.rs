@@ -253,14 +253,20 @@ async fn only_a_running_server_is_too_old() {
     let mut cluster = Cluster::start().await;
     let others = [cluster.servers.remove(2), cluster.servers.remove(1)];
     let own = &cluster.servers[0].servers;
-    for other in &others {
-        let stale = Record { version: "0.3.0".to_owned(), ..Record::new(other.servers.api) };
-        let id = other.store.member_id();
-        until("it has written its record", async || own.records().contains_key(&id)).await;
-        own.write_record(id, &stale).await.unwrap();
-    }
+    let mut found = None;
+    // A server that has just joined may still replace its record.
+    until("a server with an old record answers", async || {
+        for other in &others {
+            let stale = Record { version: "0.3.0".to_owned(), ..Record::new(other.servers.api) };
+            own.write_record(other.store.member_id(), &stale).await.unwrap();
+        }
+        own.store.barrier().await.unwrap();
+        found = running_before("99.0.0", &own.store, &own.pki).await;
+        found.is_some()
+    })
+    .await;
     assert_eq!(running_before("0.4.0", &own.store, &own.pki).await, None, "they run this version");
-    let (url, version) = running_before("99.0.0", &own.store, &own.pki).await.unwrap();
+    let (url, version) = found.unwrap();
     assert_eq!(version, env!("CARGO_PKG_VERSION"));
     assert!(others.iter().any(|other| url == format!("https://{}", other.servers.api)), "{url}");
     for other in others {
