@@ -17,7 +17,6 @@ use crate::ebpf;
 use crate::fuzz::{self, FuzzArgs};
 use crate::layout::Layout;
 use crate::load::{self, LoadArgs};
-use crate::nextest::costs;
 use crate::ui::exit_code;
 use crate::{builder, check, docs, facts, gate, manual, package, release, tidy};
 
@@ -73,7 +72,7 @@ enum Task {
     },
     /// Build the packages for users: .deb, .rpm, tarball and container images, into target/package.
     Package {
-        /// Build packages for tests: with the dev profile, and without compression.
+        /// Build packages and images for trials within minutes: with the unoptimized programs of `up`, and without compression.
         #[arg(long)]
         dev: bool,
         /// Also build for this architecture: aarch64 (or arm64) on x86-64. The image then has both.
@@ -87,7 +86,7 @@ enum Task {
     Manual,
     /// Build packages, images, chart, manual and install script from a clean commit into target/release-VERSION/files, and run the checks
     /// that block a release. That takes hours, as root on an idle machine. A second run continues with the steps that have not passed on
-    /// their present inputs. Exits with 1 while the release is incomplete.
+    /// this commit. Exits with 1 while a step blocks the release.
     Release(release::ReleaseArgs),
     /// Load the eBPF programs, print the verifier's statistics, and attach them to an interface or a cgroup until Ctrl-C.
     Load(LoadArgs),
@@ -161,7 +160,7 @@ enum Task {
 pub fn main() -> ExitCode {
     let mark =
         |why: anyhow::Error| if why.is::<CannotRun>() { why.context(release::CANNOT_RUN) } else { why };
-    exit_code(costs::run_as_runner().unwrap_or_else(|| run(Cli::parse().command).map_err(mark)))
+    exit_code(run(Cli::parse().command).map_err(mark))
 }
 
 /// The definition of the command line, for tests.

@@ -210,28 +210,32 @@ async fn the_snapshot_that_arrived_last_is_fetched() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn an_upload_that_is_cut_off_leaves_the_earlier_snapshot_and_is_repeated() {
-    let Some(server) = Server::start().await else { return };
-    let uploads = server.uploads(1);
-    let mut good = b"good".to_vec();
-    assert!(uploads.attempt(&server.snapshot(1, &good)).await, "{:?}", uploads.error());
-    // In one request, and in parts.
-    for (day, size) in [(2, 300_000), (3, PART + 300_000)] {
-        let content = Random::new(1).bytes(1000).repeat(size / 1000);
-        let file = server.snapshot(day, &content);
-        server.faults.lock().extend([Fault::Cut(200_000); 20]);
-        assert!(!uploads.attempt(&file).await);
-        server.faults.lock().clear();
-        assert!(server.fetch(format!("s3://bucket/a b/{}", name("0a1b2c3d", day - 1))).await == Ok(good));
+mod slow {
+    use super::*;
 
-        let busy =
-            [Fault::Answer(503, "SlowDown"), Fault::Answer(400, "RequestTimeout"), Fault::Cut(200_000)];
-        server.faults.lock().extend(busy);
-        assert!(uploads.attempt(&file).await, "{:?}", uploads.error());
-        assert_eq!(server.has([1, 2, 3]), [false, day == 2, day == 3]);
-        assert!(server.fetch("s3://bucket/a b").await.as_ref() == Ok(&content));
-        good = content;
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_upload_that_is_cut_off_leaves_the_earlier_snapshot_and_is_repeated() {
+        let Some(server) = Server::start().await else { return };
+        let uploads = server.uploads(1);
+        let mut good = b"good".to_vec();
+        assert!(uploads.attempt(&server.snapshot(1, &good)).await, "{:?}", uploads.error());
+        // In one request, and in parts.
+        for (day, size) in [(2, 300_000), (3, PART + 300_000)] {
+            let content = Random::new(1).bytes(1000).repeat(size / 1000);
+            let file = server.snapshot(day, &content);
+            server.faults.lock().extend([Fault::Cut(200_000); 20]);
+            assert!(!uploads.attempt(&file).await);
+            server.faults.lock().clear();
+            assert!(server.fetch(format!("s3://bucket/a b/{}", name("0a1b2c3d", day - 1))).await == Ok(good));
+
+            let busy =
+                [Fault::Answer(503, "SlowDown"), Fault::Answer(400, "RequestTimeout"), Fault::Cut(200_000)];
+            server.faults.lock().extend(busy);
+            assert!(uploads.attempt(&file).await, "{:?}", uploads.error());
+            assert_eq!(server.has([1, 2, 3]), [false, day == 2, day == 3]);
+            assert!(server.fetch("s3://bucket/a b").await.as_ref() == Ok(&content));
+            good = content;
+        }
     }
 }
 

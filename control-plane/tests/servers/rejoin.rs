@@ -25,59 +25,66 @@ impl Server {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_server_with_damaged_data_joins_again_if_the_others_have_a_quorum() {
-    let dir = tempfile::tempdir().unwrap();
-    let [mut one, mut two, mut three] =
-        ["one", "two", "three"].map(|name| Server::new(dir.path().join(name)));
-    one.start().await;
-    two.join(&one).await;
-    three.join(&one).await;
-    create(&one.admin(), &secrets("default"), json!({"metadata": {"name": "kept"}})).await;
-    let before = one.members().await;
+mod slow {
+    use super::*;
 
-    two.process = None;
-    three.damage("format", Damage::Garbled).await;
-    three.launch();
-    let refusal = three.process.take().unwrap().ends(false).await;
-    assert!(
-        refusal.contains("store/format is corrupt") && refusal.contains("as soon as it can, but"),
-        "{refusal}"
-    );
-    assert!(!three.dir.join("store/damaged").exists());
-    two.start().await;
-    three.start().await;
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_server_with_damaged_data_joins_again_if_the_others_have_a_quorum() {
+        let dir = tempfile::tempdir().unwrap();
+        let [mut one, mut two, mut three] =
+            ["one", "two", "three"].map(|name| Server::new(dir.path().join(name)));
+        one.start().await;
+        two.join(&one).await;
+        three.join(&one).await;
+        create(&one.admin(), &secrets("default"), json!({"metadata": {"name": "kept"}})).await;
+        let before = one.members().await;
 
-    // The founder, which has the only fixed number, with the first segment of its log.
-    let is_segment = |file: &PathBuf| file.extension().is_some_and(|extension| extension == "log");
-    let segment =
-        skep_testing::damage::files(&one.dir.join("store")).unwrap().into_iter().find(is_segment).unwrap();
-    one.damage(segment.to_str().unwrap(), Damage::Missing).await;
-    until("the others have a leader", async || {
-        two.admin().get(&secrets("default").object("kept")).await.is_ok()
-    })
-    .await;
-    one.start().await;
-    for server in [&one, &three] {
-        server.admin().get(&secrets("default").object("kept")).await.unwrap();
-        assert!(server.dir.join("store/damaged/log").exists() && !server.dir.join("join.json").exists());
-    }
-    // Without its store, a server must not begin a cluster of its own. Without any file, it takes the place of the former member.
-    for gone in ["store", ""] {
-        three.damage("format", Damage::Missing).await;
-        fs::remove_dir_all(three.dir.join(gone)).unwrap();
-        if gone.is_empty() {
-            three.join(&two).await
-        } else {
-            three.start().await
+        two.process = None;
+        three.damage("format", Damage::Garbled).await;
+        three.launch();
+        let refusal = three.process.take().unwrap().ends(false).await;
+        assert!(
+            refusal.contains("store/format is corrupt") && refusal.contains("as soon as it can, but"),
+            "{refusal}"
+        );
+        assert!(!three.dir.join("store/damaged").exists());
+        two.start().await;
+        three.start().await;
+
+        // The founder, which has the only fixed number, with the first segment of its log.
+        let is_segment = |file: &PathBuf| file.extension().is_some_and(|extension| extension == "log");
+        let segment = skep_testing::damage::files(&one.dir.join("store"))
+            .unwrap()
+            .into_iter()
+            .find(is_segment)
+            .unwrap();
+        one.damage(segment.to_str().unwrap(), Damage::Missing).await;
+        until("the others have a leader", async || {
+            two.admin().get(&secrets("default").object("kept")).await.is_ok()
+        })
+        .await;
+        one.start().await;
+        for server in [&one, &three] {
+            server.admin().get(&secrets("default").object("kept")).await.unwrap();
+            assert!(server.dir.join("store/damaged/log").exists() && !server.dir.join("join.json").exists());
         }
-        three.admin().get(&secrets("default").object("kept")).await.unwrap();
+        // Without its store, a server must not begin a cluster of its own. Without any file, it takes the place of the former member.
+        for gone in ["store", ""] {
+            three.damage("format", Damage::Missing).await;
+            fs::remove_dir_all(three.dir.join(gone)).unwrap();
+            if gone.is_empty() {
+                three.join(&two).await
+            } else {
+                three.start().await
+            }
+            three.admin().get(&secrets("default").object("kept")).await.unwrap();
+        }
+        until("the former member is gone", async || two.members().await.len() == 3).await;
+        let after = two.members().await;
+        assert_eq!(
+            (after.len(), after.iter().filter(|id| before.contains(id)).count()),
+            (3, 1),
+            "{before:?} {after:?}"
+        );
     }
-    until("the former member is gone", async || two.members().await.len() == 3).await;
-    let after = two.members().await;
-    assert_eq!(
-        (after.len(), after.iter().filter(|id| before.contains(id)).count()),
-        (3, 1),
-        "{before:?} {after:?}"
-    );
 }

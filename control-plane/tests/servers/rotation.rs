@@ -146,33 +146,37 @@ async fn rotate_cas(servers: &mut [Server; 3]) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_servers_replace_all_keys_and_refuse_the_old_ones() {
-    const KEYS: [&str; 4] = ["sa.key", "ca.key", "front-proxy-ca.key", "peer-ca.key"];
-    let dir = tempfile::tempdir().unwrap();
-    let server = |name: &str| Server::new(dir.path().join(name));
-    let mut first = server("first");
-    first.start().await;
-    create_bot(&first.admin()).await;
-    let mut second = server("second");
-    second.join(&first).await;
-    let mut third = server("third");
-    third.join(&first).await;
-    let mut servers = [first, second, third];
-    let before = KEYS.map(|name| servers[0].file(name));
+mod slow {
+    use super::*;
 
-    rotate_token_key(&servers).await;
-    rotate_cas(&mut servers).await;
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn three_servers_replace_all_keys_and_refuse_the_old_ones() {
+        const KEYS: [&str; 4] = ["sa.key", "ca.key", "front-proxy-ca.key", "peer-ca.key"];
+        let dir = tempfile::tempdir().unwrap();
+        let server = |name: &str| Server::new(dir.path().join(name));
+        let mut first = server("first");
+        first.start().await;
+        create_bot(&first.admin()).await;
+        let mut second = server("second");
+        second.join(&first).await;
+        let mut third = server("third");
+        third.join(&first).await;
+        let mut servers = [first, second, third];
+        let before = KEYS.map(|name| servers[0].file(name));
 
-    // A server that starts again, and a new one, have the same keys as the others.
-    servers[1].process = None;
-    servers[1].start().await;
-    let mut fourth = server("fourth");
-    fourth.join(&servers[1]).await;
-    for (name, before) in KEYS.into_iter().zip(before) {
-        let now = fourth.file(name);
-        assert!(now != before && servers.iter().all(|server| server.file(name) == now), "{name}");
-        assert!(!fourth.file("rotation.json").contains(before.lines().nth(2).unwrap()), "{name}");
+        rotate_token_key(&servers).await;
+        rotate_cas(&mut servers).await;
+
+        // A server that starts again, and a new one, have the same keys as the others.
+        servers[1].process = None;
+        servers[1].start().await;
+        let mut fourth = server("fourth");
+        fourth.join(&servers[1]).await;
+        for (name, before) in KEYS.into_iter().zip(before) {
+            let now = fourth.file(name);
+            assert!(now != before && servers.iter().all(|server| server.file(name) == now), "{name}");
+            assert!(!fourth.file("rotation.json").contains(before.lines().nth(2).unwrap()), "{name}");
+        }
     }
 }
 

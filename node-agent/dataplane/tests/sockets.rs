@@ -582,7 +582,7 @@ mod slow {
                     })
                 })
                 .collect();
-            for round in 0..20 {
+            for round in 0..if skep_testing::run::is_long() { 20 } else { 4 } {
                 drop(dataplane);
                 let object = objects[round % 2].clone();
                 dataplane = Dataplane::open(Config { object, ..sandbox.config() }).unwrap();

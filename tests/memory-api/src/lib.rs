@@ -273,7 +273,8 @@ impl Api {
 
     /// All events, once there are as many as `number`.
     pub async fn events(&self, number: usize) -> Vec<Value> {
-        skep_testing::wait::until("the events are recorded", async || self.names("events").len() >= number).await;
+        skep_testing::wait::until("the events are recorded", async || self.names("events").len() >= number)
+            .await;
         let state = self.state.lock();
         state.objects.iter().filter(|(key, _)| key.0 == "events").map(|(_, event)| event.value()).collect()
     }

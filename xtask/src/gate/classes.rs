@@ -1,9 +1,24 @@
 //! Which tests each group runs, as filters of nextest. A test's class is the name of a module in its path; tests/README.md lists them.
 
 use crate::nextest::SLOW;
+use crate::workspace::{Package, Workspace};
 
-/// Crates that only serve tests of the second stage, benchmarks and packages. The first stage does not compile them.
-pub(super) const SECOND_STAGE: &[&str] = &["skep-bench", "skep-guest", "skep-operator", "skep-rpm"];
+/// Cargo's arguments that select the programs with the tests of the first stage: those of libraries and programs, and that of clusters.
+/// The benchmarks and the operator need many more libraries.
+pub(super) fn first_stage(workspace: &Workspace) -> Vec<String> {
+    let mut arguments = Vec::from(["--workspace", "--lib", "--test=clusters"].map(str::to_owned));
+    for Package { name, targets, .. } in &workspace.packages {
+        let tested = |kind| targets.iter().filter(move |target| target.test && target.kind.contains(kind));
+        if ["skep-bench", "skep-operator"].contains(&name.as_str())
+            || tested("lib").chain(tested("bin")).count() == 0
+        {
+            arguments.push(format!("--exclude={name}"));
+        } else {
+            arguments.extend(tested("bin").map(|program| format!("--bin={}", program.name)));
+        }
+    }
+    arguments
+}
 
 /// The tests of single crates.
 pub(super) const OF_CRATES: &str =

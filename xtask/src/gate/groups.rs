@@ -6,7 +6,7 @@ use std::thread;
 
 use anyhow::{Result, bail};
 
-use super::classes::{OF_CRATES, SECOND_STAGE, Tests};
+use super::classes::{OF_CRATES, Tests, first_stage};
 use crate::cannot_run::CannotRun;
 use crate::kernels::verifier::{self, Ledger};
 use crate::layout::Layout;
@@ -15,6 +15,7 @@ use crate::nextest::{self, Nextest, slots, with_bpf_pool};
 use crate::repository::Fault;
 use crate::run::{captured, cargo, command, passthrough};
 use crate::tools::CARGO_DENY;
+use crate::workspace::Workspace;
 use crate::{builder, clients, conda, containers, kernels, lints, machines, python, tidy};
 
 /// What all groups need to know.
@@ -60,11 +61,6 @@ impl Gate {
     }
 }
 
-/// Cargo's arguments that select the crates of the first stage.
-fn first_stage() -> Vec<&'static str> {
-    SECOND_STAGE.iter().flat_map(|name| ["--exclude", name]).chain(["--workspace"]).collect()
-}
-
 /// Manifest of the eBPF programs, which are a separate workspace.
 const PROGRAMS: &str = "ebpf/programs/Cargo.toml";
 
@@ -77,23 +73,26 @@ pub(super) fn fmt(gate: &Gate) -> Result<()> {
     Ok(())
 }
 
-/// Builds the crates of the first stage with their tests, and with `--long` everything.
+/// Builds the tests of the first stage, and with `--long` everything.
 pub(super) fn clippy(gate: &Gate) -> Result<()> {
-    if gate.long { clippy_all(gate) } else { lint(gate, &first_stage()) }
+    if gate.long {
+        return clippy_all(gate);
+    }
+    let programs = first_stage(&Workspace::read(&gate.layout)?);
+    lint(gate, &Vec::from_iter(["test", "--no-run"].into_iter().chain(programs.iter().map(String::as_str))))
 }
 
 pub(super) fn clippy_all(gate: &Gate) -> Result<()> {
     thread::scope(|scope| {
         let programs = scope.spawn(|| lint_programs(gate));
-        let workspace = lint(gate, &["--workspace"]);
+        let workspace = lint(gate, &["build", "--workspace", "--all-targets"]);
         workspace.and(programs.join().unwrap_or_else(|_| bail!("a thread panicked")))
     })
 }
 
-fn lint(gate: &Gate, crates: &[&str]) -> Result<()> {
-    let build = || gate.cargo(&[&["build", "--all-targets", "--locked"], crates].concat());
-    lints::build(build().arg("--timings"))?;
-    lints::deny_warnings(&mut build())
+fn lint(gate: &Gate, build: &[&str]) -> Result<()> {
+    lints::build(gate.cargo(build).args(["--locked", "--timings"]))?;
+    lints::deny_warnings(gate.cargo(build).arg("--locked"))
 }
 
 /// Checks the eBPF programs for this machine's target: for BPF, `core` would have to be built from source.
@@ -179,10 +178,13 @@ pub(super) fn tests(gate: &Gate, sets: &[Tests]) -> Result<()> {
         // Clusters under the load of `--long` do not wait.
         [set] if gate.long => gate.nextest(&set.family(), &slots(usize::from(*set != Tests::E2e))),
         _ => {
-            let build =
-                if sets.iter().all(|set| set.is_first()) { first_stage() } else { vec!["--workspace"] };
+            let build = match sets.iter().all(|set| set.is_first()) {
+                true => first_stage(&Workspace::read(&gate.layout)?),
+                false => vec!["--workspace".to_owned()],
+            };
+            let build = Vec::from_iter(build.iter().map(String::as_str));
             let filters = Vec::from_iter(sets.iter().map(|set| format!("({})", set.filter())));
-            gate.nextest_of(&build, &filters.join(" or "), &slots(2), &[])
+            gate.nextest_of(&build, &filters.join(" or "), &slots(3), &[])
         }
     };
     let has = |set| sets.contains(&set);

@@ -174,12 +174,12 @@ pub const GROUPS: &[Group] = &[
     first("tidy", "dependency rules between crates, names, links in documents", groups::rules),
     first("deny", "licences and sources of dependencies", groups::deny),
     first("advisories", "known vulnerabilities of dependencies", groups::known_vulnerabilities),
-    first("clippy", "compilation of Skep and its tests with lints, warnings denied", groups::clippy),
+    first("clippy", "compilation of the unit tests with lints, warnings denied", groups::clippy),
     tests("unit", "unit tests", Tests::Unit),
     tests("smoke", "the tutorial, and a cluster of two nodes", Tests::Smoke).not_in_long(),
     second(
         "clippy-all",
-        "the same lints for eBPF programs, benchmarks and tools",
+        "the same for everything else, and lints of the eBPF programs",
         Pace::Early,
         groups::clippy_all,
     )

@@ -49,7 +49,7 @@ fn first_name(text: &str) -> &str {
 }
 
 /// The names that follow a prefix of paths: `a` in `crate::a::B`, and `a` and `c` in `crate::{a::{B}, c}`.
-pub(crate) fn names_after(code: &str, prefix: &str) -> Vec<String> {
+fn names_after(code: &str, prefix: &str) -> Vec<String> {
     let mut names = Vec::new();
     for (at, _) in
         code.match_indices(prefix).filter(|(at, _)| !code[..*at].ends_with(|c| is_in_name(c) || c == ':'))

@@ -1,4 +1,4 @@
-//! `cargo xtask check`.
+//! `cargo xtask check`, and the runner of single tests.
 
 use std::process::ExitCode;
 

@@ -35,11 +35,11 @@ bugs! {
         /// The same with a single member.
         LoneWriteLost: 1,
         /// A vote is only kept in memory.
-        VoteNotSynced: 1,
+        VoteNotSynced: 7,
         /// The log's segments are removed before the checkpoint that replaces them is written.
         LogPurgedBeforeCheckpoint: 1,
         /// Entries that were discarded are in the log again after a restart.
-        TruncationNotRecorded: 1,
+        TruncationNotRecorded: 2,
         /// A checkpoint keeps keys that were deleted.
         DeletionMissingInCheckpoint: 1,
         /// A checkpoint names an entry as applied that is not.
@@ -56,7 +56,7 @@ bugs! {
         /// A leader answers a read without asking others whether it still leads.
         ReadWithoutQuorum: 1,
         /// A new leader answers a read before it knows what the last one has committed.
-        ReadBeforeFirstCommit: 1,
+        ReadBeforeFirstCommit: 16,
         /// A leader that goes on after a restart answers a read before it has applied all that it has acknowledged.
         ReadBeforeRecovery: 1,
         /// A condition that does not hold is reported as success.
@@ -64,7 +64,7 @@ bugs! {
         /// The leader answers a forwarded write before it is committed.
         ForwardedWriteAnsweredEarly: 1,
         /// Writes of a leader that was deposed are accepted.
-        OldTermAccepted: 1,
+        OldTermAccepted: 4,
         /// Remembered requests are forgotten before their authors have an answer.
         RequestsForgottenEarly: 1,
         /// A snapshot lacks the remembered requests.
@@ -76,7 +76,7 @@ bugs! {
         /// What a compaction does depends on the history that a member happens to have.
         CompactionDependsOnMember: 1,
         /// A machine with an empty disk is taken for the member that it was before.
-        MemberIdReused: 1,
+        MemberIdReused: 7,
         /// A member answers the messages of another cluster.
         OtherClusterAccepted: 1,
         /// A closed connection of the leader is taken for its end, without asking whether it is still there.

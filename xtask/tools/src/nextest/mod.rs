@@ -74,7 +74,7 @@ impl Nextest {
         tests.current_dir(&layout.root).args(["nextest", "run", "--locked", "--no-fail-fast"]);
         tests.arg("--target-dir").arg(&layout.target);
         tests.args(["--profile", if long { "long" } else { "default" }]);
-        tests.args(["--config", &costs::runner(&self.records.join("costs"))]);
+        tests.args(["--config", &costs::runner(layout, &self.records.join("costs"))?]);
         let path = env::var_os("PATH").unwrap_or_default();
         tests.env("PATH", env::join_paths(env::split_paths(&path).chain([layout.tools().join("bin")]))?);
         tests.env("SKEP_BPF_OBJECT", layout.bin().join("skep-ebpf.o")).env("SKEP_TOOLS", layout.tools());
