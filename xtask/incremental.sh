@@ -25,13 +25,19 @@ for argument; do
     *) variant+=" $argument" ;;
     esac
 done
-identity=$(cksum <<<"$variant")
+identity=$CARGO_PKG_NAME-$(cksum <<<"$variant" | cut -d' ' -f1)
+
+# Saving the results slows a compilation down by a quarter. So it begins with a crate's second compilation, unless it is asked for.
+is_incremental=${CARGO_INCREMENTAL:-0}
+[ ! -e "$cache/.compiled/$identity" ] || is_incremental=1
+mkdir -p "$cache/.compiled" "$cache/.checkout"
+: >"$cache/.compiled/$identity"
 
 call=() previous=
 for argument; do
     case $previous,$argument in
-    -C,incremental=*) call+=("incremental=$cache") ;;
-    -C,metadata=*) call+=("metadata=$CARGO_PKG_NAME-${identity%% *}") ;;
+    -C,incremental=*) if [ "$is_incremental" = 1 ]; then call+=("incremental=$cache"); else unset 'call[-1]'; fi ;;
+    -C,metadata=*) call+=("metadata=$identity") ;;
     -C,extra-filename=*) call+=("extra-filename=-unfinished") suffix=${argument#*=} ;;
     --out-dir,*) call+=(/proc/self/fd/200) finished=$argument ;;
     # Cargo would start the crate's users at this message, before the file has its name.
@@ -46,7 +52,6 @@ done
 output=$(mktemp --directory --tmpdir="$target/debug/incremental")
 trap 'rm -rf "$output"' EXIT
 exec 200<"$output" 201<.
-mkdir -p "$cache/.checkout"
 for name in *; do
     [ -L "$cache/.checkout/$name" ] || ln -sfn "/proc/self/fd/201/$name" "$cache/.checkout/$name"
 done

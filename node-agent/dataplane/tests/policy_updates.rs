@@ -13,7 +13,7 @@ use common::policies::{
     Policies, Rule, all, drops, enforce, entries, forget_connections, ports, received, sent,
 };
 use common::world::{self, WAIT, ask, tcp_server};
-use common::{Netns, Sandbox, sandboxed, wire};
+use common::{Netns, sandboxed, wire};
 use skep_abi::policy::ANY_CLASS;
 use skep_abi::{Addr, limits};
 use skep_dataplane::{Config, Dataplane, DropReason, PolicyTables, Protocol, TcMode};

@@ -3,15 +3,16 @@
 use crate::nextest::SLOW;
 use crate::workspace::{Package, Workspace};
 
+/// Crates that are not shipped, and whose tests take long to compile.
+const SECOND_STAGE: [&str; 6] =
+    ["skep-bench", "skep-operator", "xtask", "xtask-base", "xtask-start", "xtask-tools"];
+
 /// Cargo's arguments that select the programs with the tests of the first stage: those of libraries and programs, and that of clusters.
-/// The benchmarks and the operator need many more libraries.
 pub(super) fn first_stage(workspace: &Workspace) -> Vec<String> {
     let mut arguments = Vec::from(["--workspace", "--lib", "--test=clusters"].map(str::to_owned));
     for Package { name, targets, .. } in &workspace.packages {
         let tested = |kind| targets.iter().filter(move |target| target.test && target.kind.contains(kind));
-        if ["skep-bench", "skep-operator"].contains(&name.as_str())
-            || tested("lib").chain(tested("bin")).count() == 0
-        {
+        if SECOND_STAGE.contains(&name.as_str()) || tested("lib").chain(tested("bin")).count() == 0 {
             arguments.push(format!("--exclude={name}"));
         } else {
             arguments.extend(tested("bin").map(|program| format!("--bin={}", program.name)));
@@ -45,11 +46,11 @@ pub(super) enum Tests {
 impl Tests {
     /// The filter in the two stages.
     pub(super) fn filter(self) -> String {
-        let unit = "not kind(test) and not package(skep-bench)";
+        let unit = format!("not kind(test) and not package(/^({})$/)", SECOND_STAGE.join("|"));
         let (smoke, alone) = ("test(/(^|::)smoke::/)", "test(/(^|::)alone::/)");
         let part = match self {
             Tests::Slow => return SLOW.to_owned(),
-            Tests::Unit => unit.to_owned(),
+            Tests::Unit => unit,
             Tests::Integration => format!("not ({unit})"),
             Tests::Smoke => smoke.to_owned(),
             Tests::Alone => format!("{alone} and not {smoke}"),

@@ -175,7 +175,7 @@ pub const GROUPS: &[Group] = &[
     first("deny", "licences and sources of dependencies", groups::deny),
     first("advisories", "known vulnerabilities of dependencies", groups::known_vulnerabilities),
     first("clippy", "compilation of the unit tests with lints, warnings denied", groups::clippy),
-    tests("unit", "unit tests", Tests::Unit),
+    tests("unit", "unit tests of the shipped crates", Tests::Unit),
     tests("smoke", "the tutorial, and a cluster of two nodes", Tests::Smoke).not_in_long(),
     second(
         "clippy-all",
@@ -198,7 +198,12 @@ pub const GROUPS: &[Group] = &[
     tests("alone", "clusters that must leave nothing on the machine", Tests::Alone).not_in_long(),
     second("machines", "the package on Debian with systemd", Pace::Beside, groups::whole_machines)
         .not_in_long(),
-    tests("integration", "the test programs of single crates", Tests::Integration).not_in_long(),
+    tests(
+        "integration",
+        "the test programs of single crates, and the tests of the tools",
+        Tests::Integration,
+    )
+    .not_in_long(),
     tests("bpf", "eBPF programs run by the kernel on test packets", Tests::Bpf),
     tests("api", "API servers without nodes, with kubectl and other clients", Tests::Api),
     tests("e2e", "clusters with containerd and kubectl", Tests::E2e),

@@ -23,6 +23,10 @@ fn main() -> ExitCode {
     } else if let Err(error) = Cache::open().and_then(|cache| cache.connect(&layout)) {
         eprintln!("warning: building without the cache: {error}");
     }
+    if is_command("check") && !cache::is_off() && env::var_os("CARGO_INCREMENTAL").is_none() {
+        // Another edit will follow, so a crate's first compilation saves its results, too.
+        cargo.env("CARGO_INCREMENTAL", "1");
+    }
     let package = if is_command("check") { "xtask-tools" } else { "xtask-base" };
     cargo.args(["run", "--package", package, "--manifest-path"]).arg(layout.root.join("Cargo.toml"));
     for (name, _) in env::vars_os().filter(|(name, _)| xtask_start::is_of_cargo(name)) {

@@ -12,7 +12,7 @@ use std::{
 use super::{Bug, run};
 
 /// The test that child processes run.
-const RUN: &str = "simulation::tests::simulation_of_failing_machines";
+const RUN: &str = "simulation::tests::slow::simulation_of_failing_machines";
 const SEED: &str = "SKEP_SEED";
 const BUG: &str = "SKEP_BUG";
 /// Seeds of the gate, and how long others are tried with `SKEP_TEST_LONG`.
@@ -87,27 +87,6 @@ fn in_parallel<T: Send, R: Send>(items: impl IntoIterator<Item = T>, work: impl 
 }
 
 #[test]
-fn simulation_of_failing_machines() {
-    if run_here() {
-        return;
-    }
-    let is_long = skep_testing::run::is_long();
-    let begun = Instant::now();
-    // Other seeds each time, if there is time.
-    let first = if is_long { crate::identity::random() >> 32 } else { 1 };
-    let mut seeds = first..;
-    loop {
-        for child in in_parallel(seeds.by_ref().take(SEEDS as usize), |seed| run_child(seed, None)) {
-            assert!(child.violation.is_none(), "seed {}:\n{}", child.seed, child.output);
-        }
-        if !is_long || begun.elapsed() > LONG {
-            break;
-        }
-    }
-    println!("{} seeds from {first} on in {:?}", seeds.start - first, begun.elapsed());
-}
-
-#[test]
 fn simulation_of_a_seed_is_the_same_each_time() {
     if skep_testing::run::seed().is_some() {
         return;
@@ -146,6 +125,27 @@ fn find_all(bugs: &[Bug]) {
 
 mod slow {
     use super::*;
+
+    #[test]
+    fn simulation_of_failing_machines() {
+        if run_here() {
+            return;
+        }
+        let is_long = skep_testing::run::is_long();
+        let begun = Instant::now();
+        // Other seeds each time, if there is time.
+        let first = if is_long { crate::identity::random() >> 32 } else { 1 };
+        let mut seeds = first..;
+        loop {
+            for child in in_parallel(seeds.by_ref().take(SEEDS as usize), |seed| run_child(seed, None)) {
+                assert!(child.violation.is_none(), "seed {}:\n{}", child.seed, child.output);
+            }
+            if !is_long || begun.elapsed() > LONG {
+                break;
+            }
+        }
+        println!("{} seeds from {first} on in {:?}", seeds.start - first, begun.elapsed());
+    }
 
     #[test]
     fn simulation_finds_bugs_on_disks() {

@@ -211,7 +211,7 @@ impl Cache {
         let copies = names(&self.dir).into_iter().filter(|name| keys::is_key(&name.to_string_lossy()));
         let crates = names(&self.dir.join(INCREMENTAL))
             .into_iter()
-            .filter(|name| name != ".checkout")
+            .filter(|name| !name.to_string_lossy().starts_with('.'))
             .map(|name| Path::new(INCREMENTAL).join(name));
         let mut entries = Vec::new();
         for entry in copies.chain(crates).map(|name| self.dir.join(name)) {
