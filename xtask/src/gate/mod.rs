@@ -23,7 +23,7 @@ use crate::layout::Layout;
 use crate::nextest::costs::Costs;
 use crate::nextest::needs::Need;
 use crate::nextest::{self, Nextest};
-use crate::{builder, kubectl, machines, pebble, prereq};
+use crate::{builder, containers, kubectl, machines, pebble, prereq};
 use background::Background;
 use classes::Tests;
 use groups::Gate;
@@ -129,7 +129,7 @@ enum Pace {
     Next,
     /// In the background with the lowest priority, because it has no time limit. It gets the CPU time in which tests wait.
     Idle,
-    /// In the background with a high priority: an emulated machine needs one whole CPU, or its periodic work leaves no time for the test.
+    /// In the background with the same priority as the tests.
     Beside,
     /// After the previous group and all in the background.
     Last,
@@ -194,10 +194,11 @@ pub const GROUPS: &[Group] = &[
     ),
     second("clients", "lints of the Go and Java programs of the tests", Pace::Idle, groups::client_lints)
         .not_in_long(),
-    // Before the containers of `machines`, which they would take for leaks.
+    // Before the containers of the next two groups, which they would take for leaks.
     tests("alone", "clusters that must leave nothing on the machine", Tests::Alone).not_in_long(),
     second("machines", "the package on Debian with systemd", Pace::Beside, groups::whole_machines)
         .not_in_long(),
+    second("docker", "a cluster of the node image in Docker", Pace::Beside, groups::docker).not_in_long(),
     tests(
         "integration",
         "the test programs of single crates, and the tests of the tools",
@@ -209,7 +210,6 @@ pub const GROUPS: &[Group] = &[
     tests("e2e", "clusters with containerd and kubectl", Tests::E2e),
     tests("slow", "kills, lost servers, failover, and clusters for single features", Tests::Slow)
         .not_in_long(),
-    second("docker", "a cluster of the node image in Docker", Pace::Next, groups::docker).not_in_long(),
     part("debian", "the package on one machine of each Debian release", groups::debian),
     part("three-servers", "three machines form a cluster, and one loses its power", groups::three_servers),
     part("crowded", "machines with firewalld, Docker, WireGuard and NFS", groups::crowded),
@@ -299,7 +299,7 @@ pub fn test(layout: &Layout, args: &TestArgs) -> Result<()> {
         }
         let niceness = match group.pace {
             Pace::Idle => Some(19),
-            Pace::Beside => Some(-10),
+            Pace::Beside => Some(0),
             Pace::Early | Pace::Next | Pace::Last => None,
         };
         if group.pace == Pace::Last {
@@ -383,6 +383,9 @@ fn prepare(layout: &Layout, groups: &[&Group], long: bool) {
     }
     if has(&["machines", "debian"]) {
         let _ = machines::prepare(layout, long);
+    }
+    if has(&["docker"]) {
+        let _ = containers::docker(layout);
     }
     if needs.contains(&Need::Clients) {
         let _ = kubectl::oldest_and_newest(layout);

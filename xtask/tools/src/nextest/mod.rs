@@ -20,7 +20,7 @@ use costs::Costs;
 /// The slots that an ordinary test takes. A test that mostly waits takes one.
 pub const SLOTS: usize = 2;
 /// How many clusters the tests run at a time at most.
-pub const CLUSTERS: u64 = 5;
+pub const CLUSTERS: u64 = 9;
 /// The filter for the tests in modules named `slow`.
 pub const SLOW: &str = "test(/(^|::)slow::/)";
 
@@ -79,6 +79,8 @@ impl Nextest {
         tests.env("PATH", env::join_paths(env::split_paths(&path).chain([layout.tools().join("bin")]))?);
         tests.env("SKEP_BPF_OBJECT", layout.bin().join("skep-ebpf.o")).env("SKEP_TOOLS", layout.tools());
         tests.env(skep_testing::skip::RECORD, self.records.join("skips"));
+        // Each saves time at thousands of starts: those of tests, and those of kubectl, runc and other programs in Go.
+        tests.env("NEXTEST_DOUBLE_SPAWN", "0").env("GOGC", "400");
         tests.envs(long.then_some((skep_testing::run::LONG, "1")));
         if !kernel::mounts_below(&bpf_pool(layout)).is_empty() {
             tests.env("SKEP_BPF_POOL", bpf_pool(layout));
