@@ -33,10 +33,11 @@ pub(crate) fn check_upgrade(url: &str, files: Settings) -> Result<()> {
     let check = async |scratch: &Scratch| {
         let file = scratch.snapshot();
         let client = client(url, &files.data_dir)?;
-        let size = download(&client, url, scratch).await?;
+        // First, because a single server creates its peer CA for a snapshot.
         let list = client.json(Method::GET, servers::PATH, "", None).await;
-        let mut list = list.with_context(|| format!("the server at {url} does not list the servers"))?;
+        let mut list = list.with_context(|| no_snapshot(url))?;
         check_versions(&serde_json::from_value::<Vec<Server>>(list["servers"].take())?)?;
+        let size = download(&client, url, scratch).await?;
         check_memory(&fs::read_to_string("/proc/meminfo").unwrap_or_default(), size)?;
         restore_and_read(&file, scratch.data_dir(), files.configuration).await
     };
@@ -70,10 +71,13 @@ fn check_versions(servers: &[Server]) -> Result<()> {
     Ok(())
 }
 
+fn no_snapshot(url: &str) -> String {
+    format!("the server at {url} sends no snapshot, for which it has to run and have a quorum")
+}
+
 /// Writes a snapshot of the server into the directory, as long as there is room for its rehearsal. Returns its size.
 async fn download(client: &HttpClient, url: &str, scratch: &Scratch) -> Result<u64> {
-    let failure =
-        || format!("the server at {url} sends no snapshot, for which it has to run and have a quorum");
+    let failure = || no_snapshot(url);
     let answer = client.send(Method::GET, snapshots::PATH, "", Default::default()).await;
     let mut body = answer.with_context(failure)?.into_body();
     let (mut file, mut size) = (File::create(scratch.snapshot())?, 0);
