@@ -30,13 +30,20 @@ identity=$CARGO_PKG_NAME-$(cksum <<<"$variant" | cut -d' ' -f1)
 # Saving the results slows a compilation down by a quarter. So it begins with a crate's second compilation, unless it is asked for.
 is_incremental=${CARGO_INCREMENTAL:-0}
 [ ! -e "$cache/.compiled/$identity" ] || is_incremental=1
-mkdir -p "$cache/.compiled" "$cache/.checkout"
-: >"$cache/.compiled/$identity"
+
+# The working directory has links to the checkout. A cache that is full or read-only is not used.
+prepare() {
+    mkdir -p "$cache/.compiled" "$cache/.checkout" && echo >"$cache/.compiled/$identity" || return
+    for name in *; do
+        [ -L "$cache/.checkout/$name" ] || ln -sfn "/proc/self/fd/201/$name" "$cache/.checkout/$name" || return
+    done
+}
+prepare 2>/dev/null || exec "$@"
 
 call=() previous=
 for argument; do
     case $previous,$argument in
-    -C,incremental=*) if [ "$is_incremental" = 1 ]; then call+=("incremental=$cache"); else unset 'call[-1]'; fi ;;
+    -C,incremental=*) unset 'call[-1]' ;;
     -C,metadata=*) call+=("metadata=$identity") ;;
     -C,extra-filename=*) call+=("extra-filename=-unfinished") suffix=${argument#*=} ;;
     --out-dir,*) call+=(/proc/self/fd/200) finished=$argument ;;
@@ -52,13 +59,29 @@ done
 output=$(mktemp --directory --tmpdir="$target/debug/incremental")
 trap 'rm -rf "$output"' EXIT
 exec 200<"$output" 201<.
-for name in *; do
-    [ -L "$cache/.checkout/$name" ] || ln -sfn "/proc/self/fd/201/$name" "$cache/.checkout/$name"
-done
 cd "$cache/.checkout"
 
-status=0
-"${call[@]}" "--remap-path-prefix=$PWD=." || status=$?
+messages=$output/.messages
+compile() {
+    status=0
+    "${call[@]}" "--remap-path-prefix=$PWD=." "$@" 2>"$messages" || status=$?
+}
+# An error in the sources names a place in them. Any other failure may come from damaged results or from a full disk.
+is_cache_suspect() {
+    grep -q '^{"[^{]*"message":"[^"]*incremental compilation' "$messages" ||
+        { [ "$status" != 0 ] && ! grep -q '"level":"error","spans":\[{' "$messages"; }
+}
+if [ "$is_incremental" = 1 ]; then
+    compile -C "incremental=$cache"
+    if is_cache_suspect; then
+        rm -rf "${output:?}"/* "${cache:?}/$CARGO_CRATE_NAME"-* 2>/dev/null || true
+        compile
+    fi
+else
+    compile
+fi
+cat "$messages" >&2
+
 for file in "$output"/*; do
     [ -e "$file" ] || continue
     name=${file##*/}

@@ -1,9 +1,10 @@
 //! Work that must be done before this process ends, also if SIGINT or SIGTERM ends it.
 
-use std::process::{Child, Command};
+use std::process::{Child, Command, ExitStatus};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use nix::sys::signal::Signal;
@@ -17,6 +18,9 @@ type Work = Box<dyn FnOnce() + Send>;
 
 /// The work that is not done yet, with the numbers of its owners; the newest comes last.
 static PENDING: Mutex<Vec<(u64, Work)>> = Mutex::new(Vec::new());
+
+/// Whether SIGTERM is ending this process.
+static IS_TERMINATED: AtomicBool = AtomicBool::new(false);
 
 /// Owns work that is done when this is dropped, or when a signal ends the process.
 #[must_use]
@@ -76,6 +80,23 @@ pub fn spawn(command: &mut Command) -> Result<(Child, AtEnd)> {
     Ok((child, end))
 }
 
+/// Runs a program, and passes SIGTERM on to it. Ctrl-C reaches it anyway, and a second signal would cut its own clean-up short.
+///
+/// # Errors
+/// When it cannot start, or the signals cannot be handled.
+pub fn status(command: &mut Command) -> Result<ExitStatus> {
+    handle_signals()?;
+    let mut child = command.spawn().with_context(|| format!("cannot start {}", describe(command)))?;
+    let process = Process::now(child.id().cast_signed());
+    let _end = AtEnd::new(move || {
+        if let Some(process) = process.filter(|_| IS_TERMINATED.load(Ordering::Relaxed)) {
+            process.signal(Signal::SIGTERM);
+            let _ = process.wait_gone(Duration::from_secs(30));
+        }
+    })?;
+    Ok(child.wait()?)
+}
+
 fn pending() -> MutexGuard<'static, Vec<(u64, Work)>> {
     PENDING.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -97,6 +118,7 @@ fn handle_signals() -> Result<()> {
     let mut signals = Signals::new([SIGINT, SIGTERM]).context("cannot handle SIGINT and SIGTERM")?;
     thread::spawn(move || {
         if let Some(signal) = signals.forever().next() {
+            IS_TERMINATED.store(signal == SIGTERM, Ordering::Relaxed);
             // Locked until the process has ended, so that no other thread begins more.
             let mut pending = pending();
             finish(&mut pending);

@@ -30,7 +30,7 @@ pub fn deny_warnings(build: &mut Command) -> Result<()> {
     let warnings = messages.filter(|line| line["message"]["level"] == "warning");
     let texts = warnings.map(|line| line["message"]["rendered"].as_str().unwrap_or("a warning").to_owned());
     let texts = String::from_iter(BTreeSet::from_iter(texts));
-    ensure!(texts.is_empty(), "warnings are not allowed:\n{texts}");
+    ensure!(texts.is_empty(), "warnings are not allowed:\n{}", texts.trim_end());
     Ok(())
 }
 
@@ -40,7 +40,7 @@ mod tests {
 
     use super::*;
     use crate::layout::Layout;
-    use crate::run::{cargo, command};
+    use crate::run::{captured, cargo, command};
 
     #[test]
     fn each_kind_of_target_is_linted_and_its_warnings_outlast_the_build() {
@@ -99,7 +99,9 @@ mod tests {
             let _ = std::os::unix::fs::symlink(&cache, root.join("target/incremental-cache"));
             let mut run = cargo();
             run.current_dir(&root).args(["run", "--target-dir=target"]).env("CARGO_INCREMENTAL", "1");
-            assert_eq!(text(&mut run).unwrap(), format!("{word} 3"));
+            let output = captured(&mut run).unwrap();
+            assert_eq!(String::from_utf8_lossy(&output.stdout), format!("{word} 3"));
+            assert!(!String::from_utf8_lossy(&output.stderr).contains("warning"), "{output:?}");
             // rustc keeps an object file that it reuses, and replaces the others.
             let objects =
                 text(command("find").arg(&cache).args(["-name", "*.o", "-printf", "%i %T@\n"])).unwrap();
@@ -113,5 +115,19 @@ mod tests {
         // The same file again, and then an edit.
         build("other", "two");
         build("first", "three");
+        for damaged in ["*.o", "*.bin"] {
+            text(command("find").arg(&cache).args([
+                "-name",
+                damaged,
+                "-exec",
+                "truncate",
+                "--size=100",
+                "{}",
+                "+",
+            ]))
+            .unwrap();
+            build("first", damaged);
+            build("first", "whole again");
+        }
     }
 }

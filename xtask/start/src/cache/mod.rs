@@ -40,6 +40,8 @@ const STARTED: &str = "cache-started";
 const RESTORED: &str = "cache-restored";
 /// In the cache, the folder of rustc.
 const INCREMENTAL: &str = "incremental";
+/// In an entry, the file with the checksum of its other files.
+const CHECKSUM: &str = "checksum";
 /// In either, the folder of a copy that is not complete yet.
 const UNFINISHED: &str = "unfinished-copy";
 
@@ -130,15 +132,21 @@ impl Cache {
         self.shrink()
     }
 
-    /// Replaces the folders of a target directory by those of an entry. Returns false if there is no such entry.
+    /// Replaces the folders of a target directory by those of an entry. Returns false if it is missing or damaged.
     fn restore(&self, entry: &str, target: &Path) -> io::Result<bool> {
         let (entry, unfinished) = (self.dir.join(entry), target.join(UNFINISHED));
         if !entry.is_dir() {
             return Ok(false);
         }
         File::open(&entry)?.set_modified(SystemTime::now())?;
-        let folders = names(&entry);
+        let mut folders = names(&entry);
+        folders.remove(Path::new(CHECKSUM));
         copy(&entry, &folders, &unfinished)?;
+        // Cargo would trust a library that is cut short.
+        if fs::read(entry.join(CHECKSUM)).ok() != Some(checksum(&unfinished)?) {
+            eprintln!("cache: removing {}, which is damaged", entry.display());
+            return remove(&unfinished).and_then(|()| self.discard(&entry)).map(|()| false);
+        }
         fs::write(target.join(RESTORED), "")?;
         for folder in folders {
             remove(&target.join(&folder))?;
@@ -190,8 +198,7 @@ impl Cache {
         }
         eprintln!("... saving {}", entry.display());
         copy(&layout.target, paths, &unfinished)?;
-        // After a power failure, cargo would trust a library that is cut short.
-        output(Command::new("sync").arg("--file-system").arg(&unfinished))?;
+        fs::write(unfinished.join(CHECKSUM), checksum(&unfinished)?)?;
         self.discard(&entry)?;
         fs::rename(unfinished, entry)
     }
@@ -239,6 +246,12 @@ fn copy(from: &Path, paths: &BTreeSet<PathBuf>, to: &Path) -> io::Result<()> {
     let mut cp = Command::new("cp");
     cp.current_dir(from).args(["--archive", "--reflink=auto", "--parents", "--target-directory"]).arg(to);
     output(cp.arg("--").args(paths)).map(drop).inspect_err(|_| drop(remove(to)))
+}
+
+/// A checksum of the names and contents of the files below a folder.
+fn checksum(folder: &Path) -> io::Result<Vec<u8>> {
+    let script = "find . -type f -print0 | LC_ALL=C sort -z | xargs -0 cksum | cksum";
+    output(Command::new("sh").args(["-c", script]).current_dir(folder))
 }
 
 /// The standard output of a program. An error has the first line of its standard error.

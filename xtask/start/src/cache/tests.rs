@@ -73,6 +73,17 @@ fn other_inputs_find_no_entry() {
 }
 
 #[test]
+fn a_damaged_entry_is_removed_instead_of_copied() {
+    let dir = TempDir::new().unwrap();
+    let cache = cache(&dir);
+    let entry = cache.dir.join(keys::of_libraries(&fill(&dir, &cache).root).unwrap());
+    write(&entry.join(LIBRARY[2]), "firsT");
+    let second = checkout(&dir, "second", "1", "1");
+    cache.connect(&second).unwrap();
+    assert!(!has(&second, LIBRARY[2]) && !entry.exists() && has(&second, TOOL));
+}
+
+#[test]
 fn tools_are_not_saved_under_the_key_of_code_that_did_not_install_them() {
     let dir = TempDir::new().unwrap();
     let cache = cache(&dir);

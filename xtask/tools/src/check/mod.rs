@@ -61,10 +61,11 @@ pub fn run(layout: &Layout, args: &CheckArgs) -> Result<()> {
 
     prereq::ensure(&[prereq::BUILD])?;
     let mut build = cargo();
+    // Also without their tests: only that build warns of code that nothing but a test uses.
     build
         .current_dir(&layout.root)
-        .args(["build", "--locked"])
-        .args(selection::all_code(&workspace, &crates));
+        .args(["build", "--locked", "--all-targets"])
+        .args(selection::packages(&crates));
     lints::build(&mut build)?;
     let needs = BTreeSet::from_iter(crates.iter().flat_map(|name| Need::of(name)));
     needs.iter().try_for_each(|need| need.provide(layout))?;
@@ -72,19 +73,24 @@ pub fn run(layout: &Layout, args: &CheckArgs) -> Result<()> {
     let nextest = Nextest::new(layout)?;
     let run = || {
         let mut tests = nextest.command(skep_testing::run::is_long())?;
-        tests.args(selection::tests(&crates)).args(which_tests(args, &last)).args(&args.more);
+        tests.args(selection::packages(&crates)).args(which_tests(args, &last)).args(&args.more);
         // Beside a build that has passed, cargo would only repeat its warnings.
         nextest::run(tests.arg("--cargo-quiet").env("NEXTEST_STATUS_LEVEL", "slow"))
     };
     let tested = if needs.contains(&Need::Ebpf) { nextest::with_bpf_pool(layout, run) } else { run() };
     let (costs, skips) = (nextest.save_costs()?, nextest.skips()?);
     skips.paragraphs().for_each(|paragraph| println!("\n{paragraph}"));
-    match costs.failed().count() {
-        0 => tested?,
-        failed => {
-            tested.context(format!("tests failed: {failed}; `cargo xtask check --failed` repeats them"))?
+    let failed = costs.failed().count();
+    ensure!(failed == 0, "tests that failed: {failed}; `cargo xtask check --failed` repeats them");
+    match &args.filter {
+        Some(filter) if costs.count() == 0 => {
+            tested.with_context(|| format!("no test with `{filter}` in its name has run"))
         }
-    }
+        None if args.failed && costs.count() == 0 => {
+            tested.context("the tests that failed last no longer run: name a crate")
+        }
+        _ => tested,
+    }?;
     lints::deny_warnings(&mut build)?;
     let (passed, seconds) = (costs.count().saturating_sub(skips.count()), begun.elapsed().as_secs_f64());
     println!("ok  no warnings; tests: {passed} passed, {} cannot run here ({seconds:.1} s)", skips.count());

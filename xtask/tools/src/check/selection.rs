@@ -59,21 +59,9 @@ pub(super) fn with_dependents<'a>(workspace: &'a Workspace, mut crates: Crates<'
     }
 }
 
-/// Cargo's arguments that select the tests of these crates.
-pub(super) fn tests(crates: &Crates<'_>) -> Vec<String> {
+/// Cargo's arguments that select these crates.
+pub(super) fn packages(crates: &Crates<'_>) -> Vec<String> {
     crates.iter().chain([&FEATURES]).map(|name| format!("--package={name}")).collect()
-}
-
-/// Those that compile each of their files: the tests, and the targets that have none.
-pub(super) fn all_code(workspace: &Workspace, crates: &Crates<'_>) -> Vec<String> {
-    let packages = workspace.packages.iter().filter(|package| crates.contains(package.name.as_str()));
-    let untested = packages.flat_map(|package| &package.targets).filter(|target| !target.test);
-    let targets = untested.filter_map(|target| match target.kind.first()?.as_str() {
-        kind @ ("bin" | "example") => Some(format!("--{kind}={}", target.name)),
-        "lib" | "proc-macro" => Some("--lib".to_owned()),
-        _ => None,
-    });
-    tests(crates).into_iter().chain(BTreeSet::from_iter(targets)).chain(["--tests".to_owned()]).collect()
 }
 
 #[cfg(test)]
@@ -121,14 +109,5 @@ mod tests {
         assert!(
             of("skep-memory-api").contains("skep-client") && !of("skep-memory-api").contains("skep-views")
         );
-    }
-
-    #[test]
-    fn targets_without_tests_are_compiled() {
-        let workspace = workspace();
-        let targets = |name| all_code(&workspace, &Crates::from([name]))[2..].join(" ");
-        assert_eq!(targets("skep-kinds"), "--tests");
-        assert_eq!(targets("skep-gateway"), "--bin=skep-gateway --tests");
-        assert_eq!(targets("skep-routers"), "--lib --tests");
     }
 }

@@ -10,7 +10,7 @@ use std::{env, fs, thread};
 
 use anyhow::{Context, Result, ensure};
 
-use crate::at_end::AtEnd;
+use crate::at_end::{self, AtEnd};
 use crate::layout::Layout;
 use crate::run::{cargo, which};
 use crate::tools::NEXTEST;
@@ -75,6 +75,8 @@ impl Nextest {
         tests.arg("--target-dir").arg(&layout.target);
         tests.args(["--profile", if long { "long" } else { "default" }]);
         tests.args(["--config", &costs::runner(layout, &self.records.join("costs"))?]);
+        // nextest would print the whole call of the runner.
+        tests.env("NEXTEST_LOG", "warn");
         let path = env::var_os("PATH").unwrap_or_default();
         tests.env("PATH", env::join_paths(env::split_paths(&path).chain([layout.tools().join("bin")]))?);
         tests.env("SKEP_BPF_OBJECT", layout.bin().join("skep-ebpf.o")).env("SKEP_TOOLS", layout.tools());
@@ -122,7 +124,7 @@ impl Nextest {
 /// # Errors
 /// When the build or a test fails.
 pub fn run(tests: &mut Command) -> Result<()> {
-    let status = tests.stdin(Stdio::null()).status().context("cannot run cargo")?;
+    let status = at_end::status(tests.stdin(Stdio::null()))?;
     ensure!(status.success(), "nextest ended with {status}; its output above says why");
     Ok(())
 }
