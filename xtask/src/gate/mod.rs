@@ -194,11 +194,10 @@ pub const GROUPS: &[Group] = &[
     ),
     second("clients", "lints of the Go and Java programs of the tests", Pace::Idle, groups::client_lints)
         .not_in_long(),
-    // Before the containers of the next two groups, which they would take for leaks.
+    // Before the containers of `machines`, which they would take for leaks.
     tests("alone", "clusters that must leave nothing on the machine", Tests::Alone).not_in_long(),
     second("machines", "the package on Debian with systemd", Pace::Beside, groups::whole_machines)
         .not_in_long(),
-    second("docker", "a cluster of the node image in Docker", Pace::Beside, groups::docker).not_in_long(),
     tests(
         "integration",
         "the test programs of single crates, and the tests of the tools",
@@ -210,6 +209,8 @@ pub const GROUPS: &[Group] = &[
     tests("e2e", "clusters with containerd and kubectl", Tests::E2e),
     tests("slow", "kills, lost servers, failover, and clusters for single features", Tests::Slow)
         .not_in_long(),
+    // After the clusters, whose pins it would take for leaks.
+    second("docker", "a cluster of the node image in Docker", Pace::Next, groups::docker).not_in_long(),
     part("debian", "the package on one machine of each Debian release", groups::debian),
     part("three-servers", "three machines form a cluster, and one loses its power", groups::three_servers),
     part("crowded", "machines with firewalld, Docker, WireGuard and NFS", groups::crowded),
