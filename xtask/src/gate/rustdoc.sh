@@ -23,7 +23,8 @@ done
 # No crate is published, so public items may link to private ones. `--check` writes no pages, and is not stable yet.
 if [ -z "$passed" ] || ! grep -qsxF "$digest" "$passed"; then
     RUSTC_BOOTSTRAP=1 rustdoc "$@" -Z unstable-options --check --document-private-items --deny warnings --allow rustdoc::private_intra_doc_links
-    [ -z "$passed" ] || { mkdir -p "${passed%/*}" && echo "$digest" >"$passed"; }
+    # A full or read-only cache must not fail the check.
+    [ -z "$passed" ] || { mkdir -p "${passed%/*}" && echo "$digest" >"$passed"; } 2>/dev/null || true
 fi
 # Looking for examples costs rustdoc another pass over the crate.
 if grep --recursive --quiet --include='*.rs' '^ *//[/!] *```' "$CARGO_MANIFEST_DIR/src"; then
