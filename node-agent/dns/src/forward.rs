@@ -1,5 +1,6 @@
 //! Forwards queries to upstream servers, with a cache.
 
+use crate::attempts::{self, TOTAL_TIMEOUT};
 use crate::core::cache::{self, Cache, Key};
 use crate::core::cost;
 use crate::metrics::Metrics;
@@ -7,26 +8,22 @@ use crate::shares::{Share, Shares};
 use crate::upstream::Upstreams;
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::Name;
+use nix::sys::socket::{MsgFlags, recv};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::fd::AsRawFd as _;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::sync::OnceCell;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout_at};
 
-/// Timeout of one upstream server.
-const SERVER_TIMEOUT: Duration = Duration::from_millis(1500);
-/// Timeout for the complete response after a truncated one.
-const TCP_TIMEOUT: Duration = Duration::from_millis(1000);
-/// Total timeout: less than that of clients, which is usually five seconds.
-const TOTAL_TIMEOUT: Duration = Duration::from_millis(4500);
-/// Minimum number of attempts per query.
-const TRIES: usize = 3;
-/// Queries in flight, as [`Shares`].
+/// Timeout for a TCP connection, beyond the time that UDP took, if a part of the response is known already.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(1000);
+/// Queries in flight, as [`Shares`]. Each has a socket for each of its open [`attempts`].
 const AT_ONCE: usize = 1000;
 /// Queries of clients that wait for them, likewise.
 const MAX_WAITING: usize = 10_000;
@@ -234,13 +231,14 @@ impl Forwarder {
 
     async fn forward(&self, query: &Query, flags: QueryFlags) -> Result<Arc<Message>, ForwardError> {
         let upstreams = self.upstreams_of(query.name());
-        let mut answer = self.ask_in_turn(upstreams, query, flags).await?;
+        let ends = Instant::now() + TOTAL_TIMEOUT;
+        let mut answer = self.ask_in_turn(upstreams, query, flags, ends).await?;
         if let Some((resolver, behind)) = &self.local_resolver
             && answer.answers.iter().any(|record| record.data.ip_addr().is_some_and(|ip| ip.is_loopback()))
             && !query.name().is_localhost()
             && upstreams.in_order().iter().any(|(_, server)| server == resolver)
         {
-            answer = self.ask_in_turn(behind, query, flags).await?;
+            answer = self.ask_in_turn(behind, query, flags, ends).await?;
         }
         self.cache_response(query, flags, &answer);
         Ok(Arc::new(answer))
@@ -259,48 +257,23 @@ impl Forwarder {
         upstreams: &Upstreams,
         query: &Query,
         flags: QueryFlags,
+        ends: Instant,
     ) -> Result<Message, ForwardError> {
         let servers = upstreams.in_order();
         if servers.is_empty() {
             return Err(ForwardError::NoUpstream);
         }
-        let ends = Instant::now() + TOTAL_TIMEOUT;
-        let (mut error_response, mut is_silent) = (None, false);
-        for (index, server) in servers.iter().cycle().take(TRIES.max(servers.len())) {
-            let left = ends.saturating_duration_since(Instant::now());
-            if left.is_zero() {
-                break;
-            }
+        let attempt = |position: usize, follows_silence: bool| {
             // Some firewalls drop queries with EDNS or large responses.
-            let has_edns = flags.dnssec || !is_silent;
-            match timeout(left.min(SERVER_TIMEOUT), self.exchange(*server, query, flags, has_edns)).await {
-                Ok(Ok(message)) => {
-                    let code = message.metadata.response_code;
-                    if matches!(code, ResponseCode::NoError | ResponseCode::NXDomain) {
-                        // An error is about this name alone, so it does not count.
-                        if is_silent || *index == 0 {
-                            upstreams.prefer(*index);
-                        }
-                        return Ok(message);
-                    }
-                    tracing::debug!(%server, %code, name = %query.name(), "upstream server returned an error");
-                    error_response = Some(message);
-                    // An error would repeat at the second attempt.
-                    if servers.len() == 1 {
-                        break;
-                    }
-                }
-                Ok(Err(error)) => {
-                    is_silent = true;
-                    tracing::debug!(%server, %error, name = %query.name(), "query to upstream server failed");
-                }
-                Err(_) => {
-                    is_silent = true;
-                    tracing::debug!(%server, name = %query.name(), "query to upstream server timed out");
-                }
-            }
+            self.exchange(servers[position].1, query, flags, flags.dnssec || !follows_silence, ends)
+        };
+        let outcome = attempts::in_turn(servers.len(), ends, attempt).await.ok_or(ForwardError::Timeout)?;
+        let (index, _) = servers[outcome.server];
+        // A failure is about this name alone, so it does not count.
+        if !attempts::is_failure(&outcome.message) && (outcome.follows_silence || index == 0) {
+            upstreams.prefer(index);
         }
-        error_response.ok_or(ForwardError::Timeout)
+        Ok(outcome.message)
     }
 
     /// Sends a query to a server. Old ones refuse queries with EDNS (RFC 6891, section 7) and get it again without.
@@ -310,14 +283,24 @@ impl Forwarder {
         query: &Query,
         flags: QueryFlags,
         has_edns: bool,
+        ends: Instant,
     ) -> io::Result<Message> {
-        let message = self.exchange_once(server, query, flags, has_edns).await?;
-        match message.metadata.response_code {
-            ResponseCode::FormErr | ResponseCode::NotImp if has_edns => {
-                self.exchange_once(server, query, flags, false).await
-            }
-            _ => Ok(message),
+        let mut result = self.exchange_once(server, query, flags, has_edns, ends).await;
+        let code = result.as_ref().map(|message| message.metadata.response_code);
+        if has_edns && matches!(code, Ok(ResponseCode::FormErr | ResponseCode::NotImp)) {
+            result = self.exchange_once(server, query, flags, false, ends).await;
         }
+        match &result {
+            Ok(message) if attempts::is_failure(message) => {
+                let code = message.metadata.response_code;
+                tracing::debug!(%server, %code, name = %query.name(), "upstream server returned an error");
+            }
+            Ok(_) => {}
+            Err(error) => {
+                tracing::debug!(%server, %error, name = %query.name(), "query to upstream server failed")
+            }
+        }
+        result
     }
 
     async fn exchange_once(
@@ -326,6 +309,7 @@ impl Forwarder {
         query: &Query,
         flags: QueryFlags,
         has_edns: bool,
+        ends: Instant,
     ) -> io::Result<Message> {
         let mut request = Message::query();
         request.metadata.recursion_desired = flags.recursion;
@@ -349,15 +333,24 @@ impl Forwarder {
             let ours = meta.id == request.metadata.id && meta.message_type == MessageType::Response && same;
             ours.then_some(message)
         };
-        let mut message = self.over_udp(server, &bytes, answers).await?;
+        let began = Instant::now();
+        let mut message = timeout_at(ends, self.over_udp(server, &bytes, answers)).await??;
         if message.metadata.truncation {
-            let complete = timeout(TCP_TIMEOUT, self.over_tcp(server, &bytes, answers)).await;
-            match complete.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
+            let has_part =
+                !message.answers.is_empty() || message.metadata.response_code != ResponseCode::NoError;
+            let connects_by =
+                if has_part { Instant::now() + began.elapsed() + CONNECT_TIMEOUT } else { ends };
+            let complete = timeout_at(ends, self.over_tcp(server, &bytes, connects_by, answers)).await;
+            match complete.unwrap_or_else(|elapsed| Err(elapsed.into())) {
                 Ok(complete) => message = complete,
-                Err(error) if message.answers.is_empty() => return Err(error),
+                Err(error) if !has_part => return Err(error),
                 // Some networks block DNS over TCP. Clients can use the part that they get.
                 Err(error) => tracing::debug!(%server, %error, "no complete response"),
             }
+        }
+        // Extended codes concern this exchange alone, and a client without EDNS would read BADVERS as NOERROR.
+        if message.metadata.response_code.high() != 0 {
+            message.metadata.response_code = ResponseCode::ServFail;
         }
         message.edns = None;
         message.signature = None;
@@ -381,10 +374,14 @@ impl Forwarder {
         self.ports.lock().insert(port);
         let _under_way = InFlightPort(&self.ports, port);
         socket.send(request).await?;
-        let mut buffer = [0; 4096];
+        // The buffer is on the stack, so that waiting attempts need none.
+        let read = || {
+            let mut buffer = [0; 4096];
+            let length = recv(socket.as_raw_fd(), &mut buffer, MsgFlags::empty())?;
+            Ok(answers(&buffer[..length]))
+        };
         loop {
-            let length = socket.recv(&mut buffer).await?;
-            if let Some(message) = answers(&buffer[..length]) {
+            if let Some(message) = socket.async_io(Interest::READABLE | Interest::ERROR, &read).await? {
                 return Ok(message);
             }
         }
@@ -394,9 +391,10 @@ impl Forwarder {
         &self,
         server: SocketAddr,
         request: &[u8],
+        connects_by: Instant,
         answers: impl Fn(&[u8]) -> Option<Message>,
     ) -> io::Result<Message> {
-        let mut stream = TcpStream::connect(server).await?;
+        let mut stream = timeout_at(connects_by, TcpStream::connect(server)).await??;
         let length = u16::try_from(request.len()).map_err(|_| invalid("the query is too long"))?;
         let mut framed = length.to_be_bytes().to_vec();
         framed.extend_from_slice(request);

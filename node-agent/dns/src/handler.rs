@@ -1,6 +1,7 @@
 //! Handles DNS messages: decodes the query, answers or forwards it, encodes the response.
 
 use crate::access::Access;
+use crate::attempts::is_failure;
 use crate::clients::Exchange;
 use crate::core::cost::{self, HEADER};
 use crate::core::{Answer, Domain, Hosts, Reply, addresses_of, answer, resolv, rotate};
@@ -261,22 +262,18 @@ impl Handler {
         }
         let Pending { context, mut response, chain, .. } = pending;
         let alias = !chain.is_empty();
-        response.metadata.authoritative = alias;
+        response.metadata.authoritative = alias && found.as_ref().is_some_and(|found| !is_failure(found));
         response.metadata.truncation = found.as_ref().is_some_and(|found| found.metadata.truncation);
         response.add_answers(chain);
         match found {
-            Some(found) if alias => {
-                // The CNAME exists, whatever the result for its target is.
-                response.add_answers(found.answers);
-            }
             Some(found) => {
+                // The code is that of the last name in the chain (RFC 6604, section 3).
                 response.metadata.response_code = found.metadata.response_code;
-                response.metadata.authentic_data = found.metadata.authentic_data;
+                response.metadata.authentic_data = found.metadata.authentic_data && !alias;
                 response.add_answers(found.answers);
                 response.add_authorities(found.authorities);
                 response.add_additionals(found.additionals);
             }
-            None if alias => {}
             None => response.metadata.response_code = ResponseCode::ServFail,
         }
         self.send(response, &context, AnsweredBy::Upstream)

@@ -5,6 +5,7 @@
 //! that names resolve while the agent is down; while the API server is down it uses its last snapshot.
 
 pub mod access;
+mod attempts;
 pub mod clients;
 pub mod core;
 pub mod domains;

@@ -14,6 +14,10 @@ fn main() -> anyhow::Result<()> {
     };
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(level));
     tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).with_ansi(false).init();
+    // Forwarded queries and connections need several thousand sockets at their limits.
+    if let Err(error) = skep_base::raise_open_files() {
+        tracing::warn!(%error, "cannot raise the limit of open files; queries may fail under load");
+    }
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .max_blocking_threads(4)

@@ -3,6 +3,7 @@
 mod common;
 
 mod domains;
+mod failures;
 mod reference;
 mod restart;
 mod server;

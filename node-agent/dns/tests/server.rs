@@ -240,7 +240,7 @@ async fn cname_is_resolved_by_the_upstream_server() {
     let cname = over_udp(server.at, "ext.default.svc.cluster.local", RecordType::CNAME).await;
     assert_eq!(cname.answers.len(), 1);
     let dead = over_udp(server.at, "dead.default.svc.cluster.local", A).await;
-    assert_eq!((dead.metadata.response_code, dead.answers.len()), (ResponseCode::NoError, 1));
+    assert_eq!((dead.metadata.response_code, dead.answers.len()), (ResponseCode::ServFail, 1));
 }
 
 #[tokio::test]

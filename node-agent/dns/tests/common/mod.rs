@@ -68,7 +68,7 @@ pub struct Server {
 }
 
 /// UDP and TCP sockets with the same port.
-async fn sockets() -> (UdpSocket, TcpListener) {
+pub async fn sockets() -> (UdpSocket, TcpListener) {
     loop {
         let tcp = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         if let Ok(udp) = UdpSocket::bind(tcp.local_addr().unwrap()).await {
