@@ -60,6 +60,10 @@ pub struct Shortage {
     pub refused: Vec<String>,
     /// These select backends at random instead of by consistent hashing.
     pub random: Vec<String>,
+    /// Pods that do not get all their host ports, by name.
+    pub host_ports: Vec<String>,
+    /// What is short, each with the share that any namespace can have. Only namespaces that want more lack anything.
+    pub shares: Vec<(&'static str, usize)>,
 }
 
 /// What [`crate::Dataplane::sync_policies`] did.

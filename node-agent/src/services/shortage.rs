@@ -1,27 +1,48 @@
 //! Explains which Services do not fit into the Service maps. Pure: no clock or I/O.
 
 use skep_dataplane::Shortage;
+use std::collections::BTreeSet;
 
-/// Maximum number of Services in a message.
+/// Maximum number of names in a message.
 const MAX_LISTED: usize = 3;
 
 /// A message for each consequence; none if everything fits.
 pub(super) fn explain(shortage: &Shortage) -> Vec<String> {
-    let refused = (!shortage.refused.is_empty()).then(|| {
+    let shares: Vec<String> = shortage.shares.iter().map(|(what, share)| format!("{share} {what}")).collect();
+    let cause = |objects: &[String]| {
+        let namespaces: BTreeSet<&str> = objects.iter().filter_map(|name| name.split('/').next()).collect();
+        let namespaces: Vec<String> = namespaces.into_iter().map(str::to_owned).collect();
+        let who = match &namespaces[..] {
+            [one] => format!("the namespace {one} exceeds its"),
+            several => format!("the namespaces {} each exceed their", listed(several)),
+        };
+        format!("the Service maps are full, and {who} share of {}", shares.join(" or "))
+    };
+    let Shortage { refused, random, host_ports, .. } = shortage;
+    let consequences = [
+        (
+            refused,
+            "new connections to ",
+            " are refused",
+            "Remove Services there, of which the oldest come first",
+        ),
+        (
+            random,
+            "",
+            " select endpoints at random",
+            "Use the annotation skep.dev/backend-selection for fewer Services there",
+        ),
+        (host_ports, "host ports of ", " are not served", "Use fewer host ports there"),
+    ];
+    let occurring = consequences.into_iter().filter(|(objects, ..)| !objects.is_empty());
+    let message = |(objects, before, after, remedy): (&Vec<String>, _, _, _)| {
         format!(
-            "the Service maps are full: new connections to {} are refused. Raise the setting ebpf-map-scale, or remove \
-             Services that are not needed: the oldest ones come first",
-            listed(&shortage.refused)
+            "{}: {before}{}{after}. {remedy}, or raise the setting ebpf-map-scale",
+            cause(objects),
+            listed(objects)
         )
-    });
-    let random = (!shortage.random.is_empty()).then(|| {
-        format!(
-            "the Service maps have no room for consistent hashing: {} select endpoints at random. Use \
-             the annotation skep.dev/backend-selection for fewer Services, or raise the setting ebpf-map-scale",
-            listed(&shortage.random)
-        )
-    });
-    refused.into_iter().chain(random).collect()
+    };
+    occurring.map(message).collect()
 }
 
 fn listed(services: &[String]) -> String {
@@ -40,13 +61,29 @@ mod tests {
     fn services_without_room_are_named() {
         let names = |count: u8| (1..=count).map(|n| format!("default/s{n}")).collect::<Vec<_>>();
         assert_eq!(explain(&Shortage::default()), Vec::<String>::new());
-        let refused = explain(&Shortage { refused: names(5), random: Vec::new() });
+        let refused =
+            explain(&Shortage { refused: names(5), shares: vec![("endpoints", 95)], ..Shortage::default() });
+        assert!(
+            refused[0].contains("the namespace default exceeds its share of 95 endpoints: "),
+            "{refused:?}"
+        );
         assert_eq!(refused.len(), 1);
         assert!(
             refused[0].contains("to default/s1, default/s2, default/s3 and 2 more are refused"),
             "{refused:?}"
         );
-        let both = explain(&Shortage { refused: names(3), random: names(1) });
+        let both = explain(&Shortage {
+            refused: names(3),
+            random: names(1),
+            host_ports: vec!["a/p".into(), "b/q".into()],
+            shares: vec![("source ranges", 7)],
+        });
+        assert!(
+            both[2].contains(
+                "namespaces a, b each exceed their share of 7 source ranges: host ports of a/p, b/q"
+            ),
+            "{both:?}"
+        );
         assert!(
             both[0].contains("default/s3 are refused") && both[1].contains("default/s1 select"),
             "{both:?}"

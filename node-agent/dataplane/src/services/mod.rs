@@ -1,14 +1,15 @@
 //! A copy of the Service maps, and the view that they were updated to. A new view is compared with it, so that the cost
 //! of an update depends on what changed, not on the number of Services.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
-use skep_abi::{Addr, ServiceKey, proto};
+use skep_abi::{Addr, Range, ServiceKey, proto};
 
 use crate::model::{HostPort, ServiceSpec, ServiceView};
 use crate::report::Shortage;
-use crate::room::{Entries, reduce};
+use crate::room::{Entries, Reducer};
 use crate::rows::{Conflict, Set, sets, sets_beside};
 use crate::stale_peers::{Live, LiveEndpoints, has_removed};
 use crate::tables::{self, Allocator, Tables, Write, plan_part};
@@ -20,6 +21,7 @@ pub(crate) struct Services {
     ids: Allocator,
     /// What the maps may contain.
     room: Entries,
+    reducer: Reducer,
     /// None before the first view and during an update: if that fails, the next plan compares everything.
     last: Option<AppliedView>,
     /// The last view that was applied completely; none before the first one.
@@ -36,8 +38,16 @@ pub(crate) struct Services {
 struct AppliedView {
     view: Arc<ServiceView>,
     conflicts: Vec<Conflict>,
-    /// Whether everything fitted.
-    is_complete: bool,
+    demand: Demand,
+}
+
+/// What a view asks of the maps.
+#[derive(Debug, Default)]
+struct Demand {
+    /// See [`Entries::at_most`]; with the API address.
+    at_most: Entries,
+    /// The part of the view that fits; none if all of it surely does.
+    reduced: Option<ServiceView>,
 }
 
 /// An update of the maps to a view.
@@ -51,9 +61,19 @@ pub(crate) struct Plan {
     conflicts: Vec<Conflict>,
     /// What does not fit into the maps.
     pub(crate) shortage: Shortage,
+    demand: Demand,
 }
 
 impl Plan {
+    fn new(
+        writes: Vec<Write>,
+        sets: Vec<Set>,
+        old_ids: Option<BTreeSet<u32>>,
+        conflicts: Vec<Conflict>,
+    ) -> Self {
+        Self { writes, sets, old_ids, conflicts, shortage: Shortage::default(), demand: Demand::default() }
+    }
+
     /// Front ends that are claimed twice.
     pub(crate) fn conflicts(&self) -> impl Iterator<Item = &str> {
         self.conflicts.iter().map(|conflict| conflict.claim.as_str())
@@ -68,6 +88,7 @@ impl Services {
             tables,
             ids,
             room: Entries::ROOM,
+            reducer: Reducer::default(),
             last: None,
             view: None,
             endpoints: None,
@@ -110,12 +131,30 @@ impl Services {
     /// The writes that update the maps to `view`. Call [`Services::applied`] when they are complete; until then the
     /// maps may be partially updated.
     pub(crate) fn plan(&mut self, view: &ServiceView) -> Plan {
-        // If something did not fit, any change may have made room for it.
-        let last = self.last.take().filter(|last| last.is_complete);
-        let changes = last.and_then(|last| self.plan_changes(last, view));
-        changes
-            .filter(|plan| Entries::after(&self.tables, &plan.writes).fit(&self.room))
-            .unwrap_or_else(|| self.plan_all(view))
+        let last = self.last.take().map(|last| (difference(&last.view, view), last));
+        let size = |view| Entries::at_most(view, &self.room);
+        let api = ServiceView { services: Vec::new(), host_ports: self.api.clone() };
+        let at_most = match &last {
+            Some(([removed, added], last)) => last.demand.at_most.minus(size(removed)).plus(size(added)),
+            None => size(view).plus(size(&api)),
+        };
+        let (reduced, shortage) = if at_most.surely_fit(&self.room) {
+            self.reducer = Reducer::default();
+            (None, Shortage::default())
+        } else {
+            let (reduced, shortage) = self.reducer.reduce(view, &self.api, &self.room);
+            (Some(reduced), shortage)
+        };
+        let fitting = reduced.as_ref().unwrap_or(view);
+        let plan = last.and_then(|(changes, last)| {
+            let changes = match (&last.demand.reduced, &reduced) {
+                (None, None) => changes,
+                (before, _) => difference(before.as_ref().unwrap_or(&last.view), fitting),
+            };
+            self.plan_changes(last.conflicts, changes)
+        });
+        let plan = plan.unwrap_or_else(|| self.plan_all(fitting));
+        Plan { shortage, demand: Demand { at_most, reduced }, ..plan }
     }
 
     /// The last view, if there is one. The next plan compares everything.
@@ -131,37 +170,46 @@ impl Services {
         plan_part(&self.tables, &of(&[&old, api].concat()), &of(api), &mut self.ids)
     }
 
-    /// A plan that compares everything, and leaves out what does not fit.
+    /// A plan that compares everything.
     fn plan_all(&mut self, view: &ServiceView) -> Plan {
-        let (mut all, mut conflicts) = sets_beside(&self.api, view);
-        let mut shortage = Shortage::default();
-        if !Entries::of(&all).fit(&self.room) {
-            let (reduced, missing) = reduce(view, &self.room);
-            (all, conflicts) = sets_beside(&self.api, &reduced);
-            shortage = missing;
-        }
-        let writes = tables::plan(&self.tables, &all, &mut self.ids);
-        Plan { writes, sets: all, old_ids: None, conflicts, shortage }
+        let (mut all, conflicts) = sets_beside(&self.api, view);
+        self.put_shrinking_first(&mut all);
+        Plan::new(tables::plan(&self.tables, &all, &mut self.ids), all, None, conflicts)
+    }
+
+    /// Orders the sets of an update so that room is given back before others take it.
+    fn put_shrinking_first(&self, sets: &mut [Set]) {
+        sets.sort_by_cached_key(|set| {
+            let Some(row) = set.keys().find_map(|key| self.tables.services.get(&key)) else { return 2 };
+            let first = (Range { service: row.id, addr: Addr::default() }, 0);
+            let ranges = self.tables.ranges.range(first..).take_while(|(range, _)| range.service == row.id);
+            let changes =
+                [set.targets.len().cmp(&(row.count as usize)), set.ranges.len().cmp(&ranges.count())];
+            match (changes.contains(&Ordering::Less), changes.contains(&Ordering::Greater)) {
+                (_, false) => 0,
+                (true, true) => 1,
+                (false, true) => 2,
+            }
+        });
     }
 
     /// An equivalent plan, computed from the changed Services only; none if several Services claim one of their front
     /// ends.
-    fn plan_changes(&mut self, last: AppliedView, view: &ServiceView) -> Option<Plan> {
-        let [removed, added] = difference(&last.view, view);
-        let ((removed, old_conflicts), (added, new_conflicts)) = (sets(&removed), sets(&added));
+    fn plan_changes(&mut self, conflicts: Vec<Conflict>, [removed, added]: [ServiceView; 2]) -> Option<Plan> {
+        let ((removed, old_conflicts), (mut added, new_conflicts)) = (sets(&removed), sets(&added));
         let removed_keys: BTreeSet<ServiceKey> = removed.iter().flat_map(Set::keys).collect();
         let added_keys: BTreeSet<ServiceKey> = added.iter().flat_map(Set::keys).collect();
         let has_conflicts = !(old_conflicts.is_empty() && new_conflicts.is_empty())
-            || last.conflicts.iter().any(|c| removed_keys.contains(&c.key) || added_keys.contains(&c.key))
+            || conflicts.iter().any(|c| removed_keys.contains(&c.key) || added_keys.contains(&c.key))
             || added_keys.difference(&removed_keys).any(|key| self.tables.services.contains_key(key));
         if has_conflicts {
             return None;
         }
         let old_ids =
             removed_keys.iter().filter_map(|key| self.tables.services.get(key)).map(|row| row.id).collect();
+        self.put_shrinking_first(&mut added);
         let writes = plan_part(&self.tables, &removed, &added, &mut self.ids);
-        let (conflicts, shortage) = (last.conflicts, Shortage::default());
-        Some(Plan { writes, sets: added, old_ids: Some(old_ids), conflicts, shortage })
+        Some(Plan::new(writes, added, Some(old_ids), conflicts))
     }
 
     /// Records that a plan was carried out, and the maps match `view` as far as it fits. Returns whether an endpoint was
@@ -170,9 +218,8 @@ impl Services {
         let id = |set: &Set| set.keys().find_map(|key| self.tables.services.get(&key)).map(|row| row.id);
         let now: LiveEndpoints =
             plan.sets.into_iter().filter_map(|set| Some((id(&set)?, live(set)))).collect();
-        let is_complete = plan.shortage == Shortage::default();
         let view = self.view.insert(Arc::new(view.clone())).clone();
-        self.last = Some(AppliedView { view, conflicts: plan.conflicts, is_complete });
+        self.last = Some(AppliedView { view, conflicts: plan.conflicts, demand: plan.demand });
         self.owners = None;
         if let (Some(endpoints), Some(old_ids)) = (&mut self.endpoints, plan.old_ids) {
             let endpoints = Arc::make_mut(endpoints);
@@ -226,9 +273,12 @@ pub(crate) fn difference(old: &ServiceView, new: &ServiceView) -> [ServiceView; 
         let others: HashSet<*const ServiceSpec> = others.iter().map(Arc::as_ptr).collect();
         all.iter().filter(|service| !others.contains(&Arc::as_ptr(service))).cloned().collect()
     };
-    let only = |services, of: &ServiceView, other: &ServiceView| ServiceView {
-        services,
-        host_ports: of.host_ports.iter().filter(|port| !other.host_ports.contains(port)).cloned().collect(),
+    let only = |services, of: &ServiceView, other: &ServiceView| {
+        let others: BTreeSet<&HostPort> = other.host_ports.iter().collect();
+        ServiceView {
+            services,
+            host_ports: of.host_ports.iter().filter(|port| !others.contains(port)).cloned().collect(),
+        }
     };
     [only(services(before, after), old, new), only(services(after, before), new, old)]
 }

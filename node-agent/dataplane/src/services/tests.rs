@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use super::*;
-use crate::model::{Endpoint, PortSpec, Protocol};
+use crate::model::{Endpoint, Network, PortSpec, Protocol};
 use crate::tables::tests::reachable;
 
 /// A Service with an address of its own, optionally a shared one, and an endpoint per number, of which 9 terminates.
@@ -182,4 +182,36 @@ fn the_api_address_needs_no_view_and_no_service_takes_it() {
     }
     services.set_api(&[]).iter().for_each(|write| services.apply(write));
     assert_eq!(services.tables(), &Tables::default());
+}
+
+#[test]
+fn no_update_overfills_a_map_and_a_shortage_needs_no_complete_plans() {
+    let (size, mut random) = (2048, skep_testing::Random::new(3));
+    let room = Entries::in_maps(1000, 32_768, 32_768, size);
+    let mut services = Services::new(Tables::default(), 0).with_room(room);
+    let (mut current, mut shortages) = (BTreeMap::new(), 0);
+    for step in 0..80_u32 {
+        let name = random.below(8_u8);
+        let range = |number| Network::host(std::net::Ipv4Addr::from_bits(step << 16 | number).into());
+        let spec = ServiceSpec {
+            namespace: format!("n{}", name % 3),
+            source_ranges: (0..random.pick(&[0, 200, 250, 500, 1000, 1500])).map(range).collect(),
+            ..ServiceSpec::clone(&service(name, None, &[1, 2]))
+        };
+        current.insert(name, Arc::new(spec));
+        let plan = services.plan(&view(&current));
+        for write in &plan.writes {
+            services.apply(write);
+            assert!(services.tables().ranges.len() <= size as usize, "step {step}");
+        }
+        assert!(plan.old_ids.is_some() || step == 0);
+        let restarted = Services::new(services.tables().clone(), 7).with_room(room).plan(&view(&current));
+        assert_eq!((&restarted.writes[..], &restarted.shortage), (&[][..], &plan.shortage), "step {step}");
+        shortages += usize::from(!plan.shortage.refused.is_empty());
+        services.applied(&view(&current), plan);
+        let plan = services.plan(&view(&current));
+        assert!(plan.sets.is_empty(), "unchanged Services are not built again");
+        services.applied(&view(&current), plan);
+    }
+    assert!(shortages > 20, "{shortages}");
 }
