@@ -3,7 +3,7 @@
 
 use super::judge::Time;
 use nix::libc::{BPF_B, BPF_IND, BPF_JEQ, BPF_JMP, BPF_K, BPF_LD, BPF_LDX, BPF_MSH, BPF_RET, BPF_W};
-use nix::sys::socket::{setsockopt, sockopt::SndBufForce};
+use nix::sys::socket::{setsockopt, sockopt::Priority, sockopt::SndBufForce};
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, Read as _};
@@ -17,6 +17,8 @@ const REPLY: u8 = 0;
 const LEN: usize = 24;
 /// Probes to lost neighbours wait in the kernel for seconds. They must leave room for those to other machines.
 const SEND_BUFFER: usize = 4 << 20;
+/// `TC_PRIO_INTERACTIVE`: queues of this machine that have priorities send probes before the pods' traffic.
+const PRIORITY: i32 = 6;
 /// Maximum number of answers that are read at once.
 const AT_ONCE: usize = 4096;
 
@@ -49,6 +51,7 @@ impl Echo {
         if setsockopt(&socket, SndBufForce, &SEND_BUFFER).is_err() {
             socket.set_send_buffer_size(SEND_BUFFER)?;
         }
+        setsockopt(&socket, Priority, &PRIORITY)?;
         Ok(Self { socket, secret })
     }
 

@@ -1,6 +1,10 @@
 //! Decides which machines are probed when, and which are excluded. Pure: no clock or I/O.
 //!
 //! A verdict counts unanswered probes and not elapsed time, so an agent that gets no CPU time only decides later.
+//!
+//! Until its first answer arrives, a machine behind a full queue looks like a lost one. So a verdict takes more probes if the link was
+//! slow or lossy a short time ago, or if nothing recent is known about it. Answers to real traffic prevent an exclusion, and a late answer
+//! to a probe ends it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -9,16 +13,22 @@ use std::time::Duration;
 /// A reading of a monotonic clock.
 pub(super) type Time = Duration;
 
-/// Number of consecutive probes without an answer that exclude a machine. With 5 % loss in each direction, that happens by chance once in
-/// 10¹⁴ doubts.
+/// Number of consecutive probes without an answer that exclude a machine on a good link. With 5 % loss in each direction, that happens by
+/// chance once in 10¹⁴ doubts.
 const MISSES: u8 = 14;
+/// The same on the worst link.
+const MOST_MISSES: u8 = 200;
+/// A queue may have filled since a machine was last heard: one more probe is sent for each such time, up to this number.
+const UNOBSERVED: (Duration, u8) = (Duration::from_millis(200), 20);
+/// For each probe that a recent doubt took beyond the first, so many more are sent.
+const MARGIN: u8 = 3;
+/// How long such a doubt is remembered.
+const MEMORY: Duration = Duration::from_secs(60);
 /// Interval between those probes.
 const INTERVAL: Duration = Duration::from_millis(50);
 /// How long the answer to the last one is awaited, beyond twice the usual round trip.
-const GRACE: Duration = Duration::from_millis(150);
-/// A machine is not excluded if real traffic has been answered this recently: then only its probes are lost.
-const RECENT: Duration = Duration::from_millis(500);
-/// The longest round trip that delays a verdict.
+const GRACE: Duration = Duration::from_millis(300);
+/// The longest round trip that counts as usual.
 const MAX_ROUND_TRIP: Duration = Duration::from_millis(400);
 /// Interval between the probes of an excluded machine that does not answer, and of one that does.
 const RECHECK: (Duration, Duration) = (Duration::from_secs(1), Duration::from_millis(200));
@@ -94,7 +104,11 @@ enum State {
         since: Time,
     },
     Probed {
+        /// Answers to real traffic count from this time on.
+        since: Time,
         misses: u8,
+        /// The number of misses at which the verdict is due.
+        limit: u8,
     },
     Excluded {
         answers_since: Option<Time>,
@@ -108,8 +122,38 @@ struct Machine {
     state: State,
     turn: Option<Turn>,
     probed_at: Option<Time>,
+    answered_at: Time,
+    excluded_at: Time,
     returned_at: Option<Time>,
     round_trip: Option<Duration>,
+    slowness: Slowness,
+}
+
+/// The most probes that a recent doubt took beyond the first, whether they were delayed or lost.
+#[derive(Debug, Default)]
+struct Slowness {
+    probes: u8,
+    until: Time,
+}
+
+impl Slowness {
+    fn at(&self, now: Time) -> u8 {
+        if now < self.until { self.probes } else { 0 }
+    }
+
+    /// Notes an answer after some further probes. Its round trip only prolongs the memory, because it includes any time for which the
+    /// agent did not run.
+    fn note(&mut self, probes: u8, round_trip: Duration, now: Time) {
+        self.probes = self.at(now).max(probes);
+        if probes.max(intervals(round_trip, INTERVAL)) >= self.probes.div_ceil(2) {
+            self.until = now + MEMORY;
+        }
+    }
+}
+
+/// How many intervals fit into a time.
+fn intervals(time: Duration, interval: Duration) -> u8 {
+    u8::try_from(time.as_millis() / interval.as_millis()).unwrap_or(u8::MAX)
 }
 
 impl Machine {
@@ -125,7 +169,7 @@ impl Machine {
     /// See [`Probe::connects`]. Connections cost more than pings, and the failed ones appear among the node's flows.
     fn needs_connection(&self) -> bool {
         match self.state {
-            State::Probed { misses } => misses % 3 == 0,
+            State::Probed { misses, .. } => misses % 3 == 0,
             State::Excluded { answers_since: Some(_), misses, .. } => misses > 1,
             State::Excluded { misses, .. } => misses % 16 == 1,
             State::Untested { .. } | State::Reachable | State::Doubted { .. } => false,
@@ -147,11 +191,34 @@ impl Machine {
         }
     }
 
-    fn answered(&mut self, round_trip: Duration, now: Time) {
-        // A single late answer has little effect.
-        let most = self.round_trip.map_or(MAX_ROUND_TRIP, |usual| (usual + INTERVAL).min(MAX_ROUND_TRIP));
-        self.round_trip = Some(round_trip.min(most));
-        if let State::Excluded { answers_since, steady, .. } = self.state {
+    /// The number of misses that exclude the machine if nothing was heard of it for some time before the doubt.
+    fn patience(&self, unobserved: Duration, now: Time) -> u8 {
+        let for_unknown = intervals(unobserved, UNOBSERVED.0).min(UNOBSERVED.1);
+        let for_known = self.slowness.at(now).saturating_mul(MARGIN);
+        MISSES.saturating_add(for_unknown.max(for_known)).min(MOST_MISSES)
+    }
+
+    fn answered(&mut self, sent: Time, now: Time) {
+        let round_trip = now.saturating_sub(sent);
+        self.answered_at = now;
+        // A single late answer has little effect, and a full queue none.
+        self.round_trip = Some(match self.round_trip {
+            None => round_trip.min(MAX_ROUND_TRIP),
+            Some(usual) if round_trip > MAX_ROUND_TRIP => usual,
+            Some(usual) => round_trip.min(usual + INTERVAL),
+        });
+        let delay = intervals(round_trip, INTERVAL);
+        // No queue holds a probe for longer. A machine that was frozen may answer it.
+        let was_only_slow = sent < self.excluded_at && delay <= MOST_MISSES;
+        let further = match self.state {
+            State::Probed { misses, .. } => misses - 1,
+            State::Excluded { .. } if was_only_slow => delay.max(MISSES),
+            _ => 0,
+        };
+        self.slowness.note(further, round_trip, now);
+        if let State::Excluded { answers_since, steady, .. } = self.state
+            && !was_only_slow
+        {
             let since = answers_since.unwrap_or(now);
             if now < since + steady {
                 self.state = State::Excluded { answers_since: Some(since), misses: 0, steady };
@@ -166,9 +233,16 @@ impl Machine {
     }
 
     /// Takes the machine's turn. Returns whether to send a probe.
-    fn step(&mut self, now: Time, heard_at: impl FnOnce() -> Time) -> bool {
+    fn step(&mut self, now: Time, heard_at: impl Fn() -> Time) -> bool {
         let wait = 2 * self.round_trip.unwrap_or_default();
-        let probed = |misses, delay| (State::Probed { misses }, Some((Purpose::Confirmation, delay)));
+        let probed = |since, misses, limit| {
+            let delay = match misses {
+                1 => INTERVAL + wait,
+                _ if misses == limit => GRACE + wait,
+                _ => INTERVAL,
+            };
+            (State::Probed { since, misses, limit }, Some((Purpose::Confirmation, delay)))
+        };
         let (state, next) = match self.state {
             State::Untested { probes } => {
                 let delay = RETRY.0.saturating_mul(2_u32.saturating_pow(probes.into())).min(RETRY.1);
@@ -176,21 +250,29 @@ impl Machine {
             }
             State::Reachable => (State::Reachable, None),
             State::Doubted { since } => {
-                if heard_at() > since {
+                let heard_at = heard_at();
+                if heard_at > since {
                     (State::Reachable, None)
                 } else {
-                    probed(1, INTERVAL + wait)
+                    probed(since, 1, self.patience(since.saturating_sub(heard_at.max(self.answered_at)), now))
                 }
             }
-            State::Probed { misses } if misses + 1 < MISSES => probed(misses + 1, INTERVAL),
-            State::Probed { misses } if misses < MISSES => probed(MISSES, GRACE + wait),
-            State::Probed { .. } => {
-                if now < heard_at() + RECENT {
-                    (State::Reachable, None)
+            State::Probed { since, misses, limit } if misses < limit => probed(since, misses + 1, limit),
+            State::Probed { since, misses, .. } if heard_at() > since + wait => {
+                // The machine lived after the doubt, so the probes before that answer do not count. Further ones also show how slow its
+                // link is.
+                let heard_at = heard_at();
+                let limit = misses.saturating_add(intervals(heard_at.saturating_sub(since), INTERVAL).max(1));
+                if limit <= MOST_MISSES {
+                    probed(heard_at, misses + 1, limit)
                 } else {
-                    let is_relapse = self.returned_at.is_some_and(|at| now < at + RELAPSE);
-                    excluded(0, if is_relapse { STEADY.1 } else { STEADY.0 })
+                    (State::Reachable, None)
                 }
+            }
+            State::Probed { .. } => {
+                self.excluded_at = now;
+                let is_relapse = self.returned_at.is_some_and(|at| now < at + RELAPSE);
+                excluded(0, if is_relapse { STEADY.1 } else { STEADY.0 })
             }
             State::Excluded { answers_since: since @ Some(_), misses, steady } if misses < GAP => {
                 let state = State::Excluded { answers_since: since, misses: misses + 1, steady };
@@ -246,7 +328,16 @@ impl Judge {
             Verdict::Reachable => (State::Reachable, None),
             Verdict::Excluded => (excluded(0, STEADY.0).0, Some(Purpose::Recheck)),
         };
-        let machine = Machine { state, turn: None, probed_at: None, returned_at: None, round_trip: None };
+        let machine = Machine {
+            state,
+            turn: None,
+            probed_at: None,
+            answered_at: Time::ZERO,
+            excluded_at: Time::ZERO,
+            returned_at: None,
+            round_trip: None,
+            slowness: Slowness::default(),
+        };
         self.machines.insert(address, machine);
         self.update(address, |machine| machine.turn = purpose.map(|purpose| (purpose, now)));
     }
@@ -267,7 +358,7 @@ impl Judge {
 
     /// Notes the answer to a probe.
     pub(super) fn answered(&mut self, address: Ipv4Addr, sent: Time, now: Time) {
-        self.update(address, |machine| machine.answered(now.saturating_sub(sent), now));
+        self.update(address, |machine| machine.answered(sent, now));
     }
 
     /// The probes to send now. All answers that had arrived at `now` must have been noted. `heard_at` tells when a machine has last

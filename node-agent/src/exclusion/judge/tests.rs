@@ -23,6 +23,10 @@ struct World {
     /// Percentage of lost packets in each direction.
     loss: u64,
     round_trip: u64,
+    /// At a time, the delay in a queue on the way to the machines, and the percentage of packets that it drops.
+    queue: fn(u64) -> (u64, u64),
+    /// Whether there are new connections at a time.
+    has_traffic: fn(u64) -> bool,
     is_down: When,
     drops_pings: When,
     /// Its kernel answers, but its pods do not, as under a policy that denies all.
@@ -38,6 +42,8 @@ const WORLD: World = World {
     rate: 1,
     loss: 0,
     round_trip: 0,
+    queue: |_| (0, 0),
+    has_traffic: |_| true,
     is_down: |_, _| false,
     drops_pings: |_, _| false,
     is_mute: |_, _| false,
@@ -89,9 +95,11 @@ impl World {
         let mut in_flight: BTreeMap<u64, Vec<(usize, Packet)>> = BTreeMap::new();
         let (mut doubts, mut echoes) = (Vec::new(), Vec::new());
         for at in (0..self.seconds * SECOND).step_by(TICK as usize) {
-            let (now, nanos, back) = (clock(at), clock(at).as_nanos() as u64, at + self.round_trip + TICK);
+            let (now, nanos, (delay, drops)) = (clock(at), clock(at).as_nanos() as u64, (self.queue)(at));
+            let back = at + (self.round_trip + delay).next_multiple_of(TICK) + TICK;
             let passes = |random: &mut Random, machine| {
-                !(self.is_down)(machine, at) && !random.percent(self.loss) && !random.percent(self.loss)
+                let mut losses = [self.loss, self.loss, drops].into_iter();
+                !(self.is_down)(machine, at) && !losses.any(|loss| random.percent(loss))
             };
             for (machine, packet) in in_flight.remove(&at).unwrap_or_default() {
                 match packet {
@@ -102,17 +110,17 @@ impl World {
                     Packet::Echo(sent) => echoes.push((machine, sent)),
                 }
             }
-            for _ in 0..self.rate {
+            for _ in (0..self.rate).filter(|_| (self.has_traffic)(at)) {
                 let machine = random.below(self.machines);
                 if !remotes[machine].is_excluded(nanos) {
                     doubts.extend(remotes[machine].sent(nanos).then_some(machine));
                     let is_answered = passes(&mut random, machine) && !(self.is_mute)(machine, at);
-                    let (due, packet) = if is_answered {
-                        (back, Packet::Answer)
-                    } else {
-                        (at + SECOND, Packet::Retransmission)
-                    };
-                    in_flight.entry(due).or_default().push((machine, packet));
+                    if is_answered {
+                        in_flight.entry(back).or_default().push((machine, Packet::Answer));
+                    }
+                    if !is_answered || back > at + SECOND {
+                        in_flight.entry(at + SECOND).or_default().push((machine, Packet::Retransmission));
+                    }
                 }
             }
             if (self.is_stalled)(at) {
@@ -171,6 +179,90 @@ fn loss_delay_policies_and_a_starved_agent_exclude_nothing() {
         assert_eq!(outcome.changes, [], "seed {seed}");
         assert_eq!(outcome.judge.verdict(address(0)), Verdict::Reachable, "it could have been excluded");
     }
+}
+
+/// One other node, whose link is quick for the first five seconds.
+const SLOW_LINK: World = World { machines: 1, seconds: 60, ..WORLD };
+
+/// A queue that grows by a tenth of the time, and drops packets once it is full.
+fn filling(at: u64, full: u64, drops: u64) -> (u64, u64) {
+    let delay = at.saturating_sub(5000) / 10;
+    if delay < full { (delay, 0) } else { (full, drops) }
+}
+
+#[test]
+fn a_full_queue_excludes_nothing() {
+    let all: fn(u64) -> bool = |_| true;
+    let few: fn(u64) -> bool = |at| at % 2000 == 0;
+    let few_when_full: fn(u64) -> bool = |at| at < 1000 || (at >= 20_000 && at % 2000 == 0);
+    let all_when_full: fn(u64) -> bool = |at| !(1000..20_000).contains(&at);
+    let world = |has_traffic, queue| World { has_traffic, queue, ..SLOW_LINK };
+    let worlds = [
+        // 11 Mbit/s into a link with 10 Mbit/s and room for 1,000 packets.
+        world(all, |at| filling(at, 1150, 40)),
+        world(few, |at| filling(at, 1150, 40)),
+        world(few_when_full, |at| filling(at, 1150, 40)),
+        world(all_when_full, |at| filling(at, 1150, 40)),
+        World { is_mute: |_, _| true, ..world(all, |at| filling(at, 1150, 40)) },
+        // Much longer queues.
+        world(all, |at| filling(at, 5000, 10)),
+        world(few, |at| filling(at, 5000, 10)),
+        // Floods that fill the queue at once, and again and again.
+        world(all, |at| if at > 5000 { (1100, 10) } else { (0, 0) }),
+        world(few, |at| if at > 5000 { (1100, 10) } else { (0, 0) }),
+        world(all, |at| if at % 10_000 > 5000 { (1100, 10) } else { (0, 0) }),
+        // A flood with ten times the link's rate.
+        world(all, |at| if at > 5000 { (100, 90) } else { (0, 0) }),
+        world(few, |at| if at > 5000 { (100, 70) } else { (0, 0) }),
+    ];
+    for (seed, (index, world)) in SEEDS.flat_map(|seed| worlds.iter().enumerate().map(move |it| (seed, it))) {
+        let outcome = world.run(seed);
+        assert_eq!(outcome.changes, [], "seed {seed}, world {index}");
+        assert_eq!(outcome.judge.verdict(address(0)), Verdict::Reachable, "it could have been excluded");
+    }
+}
+
+#[test]
+fn the_first_late_answer_ends_an_exclusion_and_the_same_delay_causes_no_other() {
+    let steady: fn(u64) -> (u64, u64) = |at| if at > 5000 { (4000, 20) } else { (0, 0) };
+    let repeated: fn(u64) -> (u64, u64) = |at| if at % 15_000 > 5000 { (4000, 20) } else { (0, 0) };
+    for (seed, queue) in SEEDS.flat_map(|seed| [(seed, steady), (seed, repeated)]) {
+        let (_, returned) = World { queue, seconds: 200, ..SLOW_LINK }.run(seed).loss_and_return();
+        assert!(returned < 9500, "seed {seed}: {returned}");
+    }
+}
+
+#[test]
+fn a_lost_machine_is_excluded_whatever_its_link_was_like() {
+    let lost = World { is_down: |_, at| at >= 100_000, seconds: 120, ..SLOW_LINK };
+    let worlds = [
+        // The flood has ended more than a minute ago, or it lasts.
+        (
+            World {
+                queue: |at| if at < 30_000 { filling(at, 1150, 40) } else { (0, 0) },
+                has_traffic: |at| at > 30_000 || at % 2000 == 0,
+                ..lost
+            },
+            1300,
+        ),
+        (World { queue: |at| filling(at, 1150, 40), has_traffic: |at| at % 2000 == 0, ..lost }, 7000),
+        // The first traffic after a long time.
+        (World { has_traffic: |at| !(1000..100_000).contains(&at), ..lost }, 2300),
+        // An agent that did not run has read answers late.
+        (World { is_mute: |_, _| true, is_stalled: |at| at < 95_000 && at % 3000 > 0, ..lost }, 1300),
+    ];
+    for (seed, (world, most)) in SEEDS.flat_map(|seed| worlds.map(|world| (seed, world))) {
+        let changes = world.run(seed).changes;
+        let is_in_time = matches!(changes[..], [(at, 0, true)] if (100_000..100_000 + most).contains(&at));
+        assert!(is_in_time, "seed {seed}: {changes:?} within {most}");
+    }
+}
+
+#[test]
+fn a_machine_that_was_frozen_and_then_answers_old_probes_has_to_answer_steadily() {
+    let frozen = |at| (if (5000..25_000).contains(&at) { 25_000 - at } else { 0 }, 0);
+    let (lost, returned) = World { queue: frozen, ..SLOW_LINK }.run(1).loss_and_return();
+    assert!(lost < 6300 && (28_000..29_000).contains(&returned), "{lost} {returned}");
 }
 
 #[test]
