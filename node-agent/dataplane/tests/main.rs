@@ -22,6 +22,7 @@ mod isolation;
 mod lost_endpoints;
 mod model;
 mod namespaces;
+mod netfilter;
 mod order;
 mod packet_clients;
 mod packets;
