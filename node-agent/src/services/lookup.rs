@@ -1,7 +1,7 @@
 //! Finds the Service at an address.
 
-use super::{Informers, key};
-use skep_dataplane::k8s::{self, NodeTopology, SERVICE_NAME_LABEL, Service};
+use super::{Informers, key, spec};
+use skep_dataplane::k8s::{self, NodeTopology, Service};
 use skep_dataplane::trace::planned_backends;
 use skep_dataplane::{Protocol, ServiceSpec};
 use skep_object::Object;
@@ -35,9 +35,9 @@ impl Informers {
         };
         let object = self.services.list().into_iter().find(|object| has_front_end(object))?;
         let key = key(&object);
-        let spec = self.spec(&key, topology)?;
+        let (service, slices) = self.objects(&key)?;
+        let spec = spec(&service, &slices, topology)?;
         let (namespace, name) = (key.0.to_string(), key.1.to_string());
-        let slices = self.slices.labelled(&namespace, SERVICE_NAME_LABEL, &name);
         let slices = slices.iter().map(|slice| (slice.meta().name.to_string(), slice.revision())).collect();
         let versions = TraceService { namespace, name, version: object.revision(), slices };
         Some(KnownService { spec, versions })

@@ -1,6 +1,7 @@
 //! Applies Services and EndpointSlices to the dataplane, and provides the Service environment variables of
 //! containers.
 
+mod budget;
 mod host_ports;
 mod lookup;
 mod reserved;
@@ -11,6 +12,7 @@ use crate::capacity::NodeEvents;
 use crate::dataplane::DataplaneHandle;
 use crate::health_checks::HealthChecks;
 use crate::status::{AgentStatus, CompletedSync, Subject};
+use budget::{Budget, FREE_PORTS, Lengths};
 use host_ports::PodPorts;
 use jiff::Timestamp;
 use reserved::Machines;
@@ -82,13 +84,27 @@ impl Informers {
         own.and_then(|own| own.meta().labels.get(ZONE).map(ToString::to_string)).unwrap_or_default()
     }
 
-    /// The dataplane's configuration of a Service; `None` if there is nothing to configure.
-    fn spec(&self, (namespace, name): &Key, node: NodeTopology<'_>) -> Option<ServiceSpec> {
-        let service: Service = self.services.get(namespace, name)?.decode().ok()?;
-        let slices = self.slices.labelled(namespace, SERVICE_NAME_LABEL, name);
-        let slices: Vec<EndpointSlice> = slices.iter().filter_map(|slice| slice.decode().ok()).collect();
-        k8s::service_spec(&service, &slices, node).or_else(|| k8s::headless_spec(&service, &slices, node))
+    /// A Service and its slices.
+    fn objects(&self, (namespace, name): &Key) -> Option<(Service, Vec<Arc<Object>>)> {
+        let service = self.services.get(namespace, name)?.decode().ok()?;
+        Some((service, self.slices.labelled(namespace, SERVICE_NAME_LABEL, name)))
     }
+}
+
+/// The dataplane's configuration of a Service; `None` if there is nothing to configure.
+fn spec(service: &Service, slices: &[Arc<Object>], node: NodeTopology<'_>) -> Option<ServiceSpec> {
+    let slices: Vec<EndpointSlice> = slices.iter().filter_map(|slice| slice.decode().ok()).collect();
+    k8s::service_spec(service, &slices, node).or_else(|| k8s::headless_spec(service, &slices, node))
+}
+
+/// When a Service was created, and what it costs of the [`Budget`].
+fn cost(service: &Service, slices: &[Arc<Object>], node: NodeTopology<'_>) -> (u64, usize) {
+    let ports = service.ports().count();
+    let Some(bare) = (ports > FREE_PORTS).then(|| spec(service, &[], node)).flatten() else { return (0, 0) };
+    let lengths = slices.iter().filter_map(|slice| slice.decode::<Lengths>().ok());
+    // Headless Services take nothing from the others.
+    let created = if bare.cluster_ips.is_empty() { u64::MAX } else { bare.created };
+    (created, lengths.map(|slice| slice.cost(ports)).sum())
 }
 
 /// Namespace and name of a Service.
@@ -121,20 +137,41 @@ impl Specs {
     }
 
     /// Computes changed Services again; returns whether any result differs.
-    fn read(&mut self, informers: &Informers, node: NodeTopology<'_>) -> bool {
-        let mut changed = false;
+    fn read(&mut self, informers: &Informers, budget: &mut Budget, node: NodeTopology<'_>) -> bool {
+        let (mut changed, mut costly) = (false, BTreeMap::new());
         for key in std::mem::take(&mut self.stale) {
-            let spec = informers.spec(&key, node);
-            if self.known.get(&key).map(|known| &**known) == spec.as_ref() {
-                continue;
-            }
-            changed = true;
-            match spec {
-                Some(spec) => drop(self.known.insert(key, Arc::new(spec))),
-                None => drop(self.known.remove(&key)),
+            let objects = informers.objects(&key);
+            let (created, cost) =
+                objects.as_ref().map_or((0, 0), |(service, slices)| cost(service, slices, node));
+            budget.set(&key, created, cost);
+            if cost > 0 {
+                costly.insert(key, objects);
+            } else {
+                changed |= self.set(key, objects.and_then(|(service, slices)| spec(&service, &slices, node)));
             }
         }
+        for key in budget.decide() {
+            costly.entry(key).or_insert_with_key(|key| informers.objects(key));
+        }
+        for (key, objects) in costly {
+            let is_refused = budget.refuses(&key);
+            let spec = objects
+                .and_then(|(service, slices)| spec(&service, if is_refused { &[] } else { &slices }, node));
+            changed |= self.set(key, spec.map(|spec| ServiceSpec { is_refused, ..spec }));
+        }
         changed
+    }
+
+    /// Sets or removes a Service; returns whether that is a change.
+    fn set(&mut self, key: Key, spec: Option<ServiceSpec>) -> bool {
+        if self.known.get(&key).map(|known| &**known) == spec.as_ref() {
+            return false;
+        }
+        match spec {
+            Some(spec) => drop(self.known.insert(key, Arc::new(spec))),
+            None => drop(self.known.remove(&key)),
+        }
+        true
     }
 
     /// Withholds the reserved ports of machines from Services with `externalIPs`; returns whether any result differs.
@@ -188,6 +225,7 @@ pub(crate) async fn follow(
     informers.synced().await;
     let mut checks = HealthChecks::new(status.clone());
     let (mut specs, mut ports, mut zone) = (Specs::default(), PodPorts::default(), String::new());
+    let mut budget = Budget::new(dataplane.0.config().map_scale);
     let mut view = ServiceView::default();
     let mut done = None;
     loop {
@@ -210,7 +248,7 @@ pub(crate) async fn follow(
         if was != zone {
             specs.stale.extend(informers.services.list().iter().map(|service| key(service)));
         }
-        if specs.read(&informers, NodeTopology { name: &node, zone: &zone })
+        if specs.read(&informers, &mut budget, NodeTopology { name: &node, zone: &zone })
             | specs.withhold(&informers.nodes)
         {
             view.services = specs.known.values().cloned().collect();
@@ -273,6 +311,7 @@ async fn sync(
     events: &NodeEvents,
 ) -> Result<(), String> {
     let withheld: Vec<String> = view.services.iter().flat_map(|service| reserved::explain(service)).collect();
+    let over_budget = shortage::explain_budget(view);
     let (dataplane, view) = (dataplane.clone(), view.clone());
     let began = Instant::now();
     let report = tokio::task::spawn_blocking(move || dataplane.0.sync_services(&view)).await;
@@ -286,7 +325,7 @@ async fn sync(
     for conflict in &report.conflicts {
         tracing::warn!("address conflict: {conflict} is already used by another Service");
     }
-    let missing = shortage::explain(&report.shortage);
+    let missing: Vec<String> = shortage::explain(&report.shortage).into_iter().chain(over_budget).collect();
     if !missing.is_empty() {
         events.services_full(missing.join(". "));
     }

@@ -1,6 +1,6 @@
 //! Explains which Services do not fit into the Service maps. Pure: no clock or I/O.
 
-use skep_dataplane::Shortage;
+use skep_dataplane::{ServiceView, Shortage};
 use std::collections::BTreeSet;
 
 /// Maximum number of names in a message.
@@ -45,6 +45,21 @@ pub(super) fn explain(shortage: &Shortage) -> Vec<String> {
     occurring.map(message).collect()
 }
 
+/// A message for the Services whose endpoints were left out, see [`super::budget`].
+pub(super) fn explain_budget(view: &ServiceView) -> Option<String> {
+    let refused =
+        view.services.iter().filter(|service| service.is_refused && !service.cluster_ips.is_empty());
+    let names: Vec<String> =
+        refused.map(|service| format!("{}/{}", service.namespace, service.name)).collect();
+    (!names.is_empty()).then(|| {
+        format!(
+            "new connections to {} are refused: the ports times the endpoints of the Services in their namespace are far more than the \
+             Service maps hold. Remove ports or Services there, or raise the setting ebpf-map-scale",
+            listed(&names)
+        )
+    })
+}
+
 fn listed(services: &[String]) -> String {
     let first = services[..services.len().min(MAX_LISTED)].join(", ");
     match services.len().saturating_sub(MAX_LISTED) {
@@ -56,6 +71,21 @@ fn listed(services: &[String]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn services_beyond_the_budget_are_named() {
+        let service = |name: &str, is_refused| skep_dataplane::ServiceSpec {
+            namespace: "a".into(),
+            name: name.into(),
+            cluster_ips: vec![[10, 96, 0, 1].into()],
+            is_refused,
+            ..Default::default()
+        };
+        assert_eq!(explain_budget(&ServiceView::from_iter([service("x", false)])), None);
+        let message =
+            explain_budget(&ServiceView::from_iter([service("x", false), service("y", true)])).unwrap();
+        assert!(message.contains("to a/y are refused"), "{message}");
+    }
 
     #[test]
     fn services_without_room_are_named() {
