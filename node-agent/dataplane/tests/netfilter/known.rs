@@ -72,6 +72,15 @@ const IMPROVEMENTS: &[Known] = &[
 /// Where nothing works behind netfilter either.
 const FAILURES: &[Known] = &[
     Known {
+        name: "neither: a second connection from one port to one address is refused with another error",
+        difference: Difference::Events,
+        then: Then::Stop,
+        applies: |case, done| {
+            case.skep.events == done.fails_with(Errno::ECONNREFUSED)
+                && case.netfilter.events == done.fails_with(Errno::EADDRNOTAVAIL)
+        },
+    },
+    Known {
         name: "neither: an answer to a forgotten flow goes astray",
         difference: Difference::Events,
         then: Then::GoOn,
@@ -94,6 +103,12 @@ const FAILURES: &[Known] = &[
 
 /// Faults that are being mended.
 const PENDING: &[Known] = &[
+    Known {
+        name: "fault: loopback, fragments",
+        difference: Difference::Events,
+        then: Then::Stop,
+        applies: |_, done| done.client.is_large || matches!(done.target, Some(Target::Loopback(_))),
+    },
     Known {
         name: "fault: SNAT of reserved ports",
         difference: Difference::ReservedPort,

@@ -231,7 +231,9 @@ impl<'a> Programs<'a> {
     fn use_datagrams(&mut self, index: usize, action: Action, outcome: &mut Outcome) -> Option<()> {
         let (client, family) = (self.clients[index], self.family);
         let address = |target: Target| for_socket(target.address(family), client.is_mapped);
-        let echo_request = [family.pick(8, 128), 0, 0, 0, 0, 0, 0, 1];
+        // For a ping socket, this is an echo request.
+        let mut data = vec![0; if client.is_large { 3000 } else { 8 }];
+        data[0] = family.pick(8, 128);
         if let Action::Connect(_) | Action::SendTo(_) = action {
             self.bind(index)?;
         }
@@ -246,14 +248,10 @@ impl<'a> Programs<'a> {
             }
             Action::Disconnect => sockets::disconnect(flow.peer.take().and(flow.ends[0].as_ref())?),
             Action::SendTo(target) => {
-                outcome.note(
-                    index,
-                    Side::Client,
-                    flow.ends[0].as_ref()?.send_to(&echo_request, &address(target)),
-                );
+                outcome.note(index, Side::Client, flow.ends[0].as_ref()?.send_to(&data, &address(target)));
             }
             Action::Send => {
-                outcome.note(index, Side::Client, flow.peer.and(flow.ends[0].as_ref())?.send(&echo_request));
+                outcome.note(index, Side::Client, flow.peer.and(flow.ends[0].as_ref())?.send(&data));
             }
             Action::Answer(target) | Action::Reject(target) if client.protocol == Protocol::Udp => {
                 let Arrival { server, source, .. } = *flow.requests.get(&target)?;
@@ -268,7 +266,7 @@ impl<'a> Programs<'a> {
                 } else {
                     let (.., socket) =
                         self.servers.iter().find(|(at, of, _)| (*at, *of) == (server, Protocol::Udp))?;
-                    let error = socket.send_to(&[0], &source.into()).err();
+                    let error = socket.send_to(&data, &source.into()).err();
                     outcome.events.extend(error.map(|error| Event::Bounce(server, errno(&error))));
                 }
             }

@@ -33,6 +33,8 @@ pub(super) struct Client {
     pub(super) port: u16,
     /// Whether it is an IPv6 socket that uses IPv4.
     pub(super) is_mapped: bool,
+    /// Whether its datagrams and their answers need fragments.
+    pub(super) is_large: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -142,7 +144,10 @@ impl Generator {
         all.extend(HOST_PORTS.map(|(pod, _)| Target::HostPort(pod)));
         all.push(random.pick(&Service::Deaf.fronts()));
         let closed = Target::Closed(random.pick(&Host::ALL));
-        all.push(random.pick(&[closed, Target::OtherPort(Service::Time), Target::Loopback(PodA)]));
+        all.extend([
+            random.pick(&[closed, closed, Target::OtherPort(Service::Time)]),
+            Target::Loopback(PodA),
+        ]);
         let count = 2 + random.below(4_usize);
         Self {
             sequence: Sequence {
@@ -201,6 +206,7 @@ impl Generator {
             bind: random.pick(&[Bind::Any, Bind::Any, Bind::Own]),
             port: if random.one_in(8) { 0 } else { random.pick(&self.ports) },
             is_mapped: is_v4 && protocol != Protocol::Ping && random.one_in(5),
+            is_large: protocol != Protocol::Tcp && random.one_in(5),
         };
         let (index, target) = (self.used.len(), self.target(client));
         if matches!(target, Target::Loopback(_)) && self.random.one_in(2) {
@@ -343,9 +349,13 @@ impl fmt::Display for Sequence {
         }
         self.steps.iter().try_for_each(|step| match step {
             Step::On(index, action) => {
-                let Client { host, protocol, bind, port, is_mapped } = self.clients[*index];
+                let Client { host, protocol, bind, port, is_mapped, is_large } = self.clients[*index];
                 let mapped = if is_mapped { ", mapped" } else { "" };
-                write!(f, "\n  socket {index} ({host:?}, {protocol:?}, {bind:?}:{port}{mapped}): {action:?}")
+                let large = if is_large { ", large" } else { "" };
+                write!(
+                    f,
+                    "\n  socket {index} ({host:?}, {protocol:?}, {bind:?}:{port}{mapped}{large}): {action:?}"
+                )
             }
             other => write!(f, "\n  {other:?}"),
         })

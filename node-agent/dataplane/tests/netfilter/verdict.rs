@@ -18,7 +18,7 @@ pub(super) enum Difference {
     SourceAddress,
     /// Only netfilter keeps the client's address and port.
     SourcePort,
-    /// Only one of the source ports is below 1024.
+    /// Only one of the source ports is below 512, or below 1024.
     ReservedPort,
     /// Only behind netfilter, the flow keeps its source.
     Continuity,
@@ -110,13 +110,11 @@ impl Case<'_> {
         }
         let has_ports = done.client.protocol != Protocol::Ping;
         let is_kept = |at: Arrival| at.source == (done.client.host.address(self.family), at.own_port).into();
+        let class = |at: Arrival| [512, 1024].map(|limit| at.source.port() < limit);
         let all = [
             (Difference::SourceAddress, ours.source.ip() != theirs.source.ip()),
             (Difference::SourcePort, has_ports && is_kept(theirs) && !is_kept(ours)),
-            (
-                Difference::ReservedPort,
-                has_ports && (ours.source.port() < 1024) != (theirs.source.port() < 1024),
-            ),
+            (Difference::ReservedPort, has_ports && class(ours) != class(theirs)),
             (Difference::Continuity, theirs.is_as_before && !ours.is_as_before && !self.is_idle(done)),
         ];
         found.extend(all.into_iter().filter(|(_, differs)| *differs).map(|(difference, _)| difference));
