@@ -155,7 +155,8 @@ impl Agent {
         };
         api_address.start(flags.api_address_socket.clone()).await;
         let events = NodeEvents::new(client.clone(), &flags.node_name);
-        let policies = Policies::new(flags.allow_any_source);
+        let recorder = Recorder::start(client.clone(), "skep-agent", &flags.node_name);
+        let policies = Policies::new(flags.allow_any_source, &pod_networks(&flags), recorder);
         let isolating = IsolatingPolicies::new(policies.clone(), dataplane.clone());
         let object = flags.bpf_object.clone();
         let settings = requests::Settings {

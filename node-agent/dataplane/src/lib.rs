@@ -89,6 +89,7 @@ pub use events::Events;
 pub use ingress_programs::ingress_programs;
 pub use model::{Endpoint, Hint, HostPort, Network, PortSpec, Protocol, ServiceSpec, ServiceView};
 pub use open_connections::OpenConnection;
+pub use policy_plan::Sizes as PolicyRoom;
 pub use policy_tables::PolicyTables;
 pub use pool_addresses::{PoolAddresses, Sightings};
 pub use remotes::{Doubts, Remotes};

@@ -44,6 +44,11 @@ impl Policies {
         &self.tables
     }
 
+    /// The room in the maps.
+    pub(crate) const fn room(&self) -> Sizes {
+        self.room
+    }
+
     /// See [`crate::Dataplane::sync_policies`].
     pub(crate) fn sync(
         &mut self,

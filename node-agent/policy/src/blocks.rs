@@ -21,9 +21,13 @@ impl Block {
 
     /// Parses a CIDR. Bits after the prefix are ignored.
     pub(crate) fn parse(text: &str) -> Option<Self> {
-        let (addr, prefix) = skep_abi::cidr::network(text)?;
-        let length = u32::from(prefix) + if addr.is_ipv4() { Self::IPV4.length } else { 0 };
-        Some(Self { length, base: Self::from(addr).base & mask(length) })
+        skep_abi::cidr::network(text).map(|(address, prefix)| Self::new(address, prefix))
+    }
+
+    /// The network of an address, with the length of its prefix in the address's own family.
+    pub(crate) fn new(address: IpAddr, prefix: u8) -> Self {
+        let length = u32::from(prefix) + if address.is_ipv4() { Self::IPV4.length } else { 0 };
+        Self { length, base: Self::from(address).base & mask(length) }
     }
 
     /// Whether all addresses of another block belong to it. IPv4 addresses are in no IPv6 block, whatever their form.
@@ -33,7 +37,7 @@ impl Block {
             && other.base & mask(self.length) == self.base
     }
 
-    fn is_ipv4(self) -> bool {
+    pub(crate) fn is_ipv4(self) -> bool {
         self.length >= Self::IPV4.length && self.base & mask(Self::IPV4.length) == Self::IPV4.base
     }
 

@@ -67,6 +67,9 @@ pub struct Cluster {
     pub local: Vec<LocalPod>,
     /// DNS servers that are processes of the node.
     pub dns: Vec<Server>,
+    /// The pod CIDRs of the cluster, each as its address and the length of its prefix. A rule that allows all of one also allows queries to
+    /// the servers in `dns`.
+    pub pod_ranges: Vec<(IpAddr, u8)>,
     /// Addresses of DNS names, in lower case and without a dot at the end.
     pub domains: BTreeMap<Box<str>, Vec<IpAddr>>,
 }

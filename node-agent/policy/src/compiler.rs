@@ -4,19 +4,21 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use skep_abi::policy::rule_set;
-use skep_dataplane::PolicyTables;
+use skep_dataplane::{PolicyRoom, PolicyTables};
 use skep_object::Object;
 
 use crate::Cluster;
+use crate::admission::{Admission, Refused};
+use crate::budget::Budget;
 use crate::policy::Policy;
 use crate::read::{cluster_network_policy, network_policy};
-use crate::tables::{DomainRules, tables};
+use crate::tables::{DomainRules, Node};
 use crate::transition::steps;
 
 /// The result of [`Compiler::update`].
 #[derive(Debug, Default)]
 pub struct Update {
-    /// Tables to write one after the other with `Dataplane::sync_policies`, at most four; the last are those for the state of the
+    /// Tables to write one after the other with `Dataplane::sync_policies`; the last are those for the state of the
     /// cluster. None if they are the same as before. The others are there so that no connection is refused or allowed for a moment that
     /// is not before or after.
     pub steps: Vec<PolicyTables>,
@@ -26,14 +28,15 @@ pub struct Update {
     pub domains: DomainRules,
     /// What cannot be read or is not supported in policies, and what that means, in a sentence each.
     pub problems: Vec<String>,
+    /// Policies for which the node has no room.
+    pub refused: Vec<Refused>,
 }
 
 /// The contents of the eBPF maps for a state of the cluster.
 #[must_use]
 pub fn compile(cluster: &Cluster) -> PolicyTables {
     let mut compiler = Compiler::default();
-    compiler.update(cluster);
-    compiler.tables
+    compiler.compute(cluster).0
 }
 
 /// Reads a policy of one kind.
@@ -45,13 +48,19 @@ pub struct Compiler {
     /// By the address of the object, which is kept with it.
     policies: HashMap<usize, (Arc<Object>, Policy)>,
     tables: PolicyTables,
+    room: PolicyRoom,
 }
 
 impl Compiler {
-    /// A compiler for maps with these contents, which may be those of an earlier process.
+    /// A compiler for empty maps with this room.
     #[must_use]
-    pub fn new(tables: PolicyTables) -> Self {
-        Self { tables, ..Self::default() }
+    pub fn new(room: PolicyRoom) -> Self {
+        Self { room, ..Self::default() }
+    }
+
+    /// Goes on from these contents of the maps, which an earlier process or a failed update has left.
+    pub fn resume(&mut self, tables: PolicyTables) {
+        self.tables = tables;
     }
 
     /// The contents of the maps after the last update.
@@ -62,16 +71,27 @@ impl Compiler {
 
     /// Computes what to write for this state of the cluster.
     pub fn update(&mut self, cluster: &Cluster) -> Update {
+        let (new, update) = self.compute(cluster);
+        let steps = steps(&self.tables, &new, self.room);
+        self.tables = new;
+        Update { steps, ..update }
+    }
+
+    /// The tables for a state of the cluster, and an update without steps.
+    fn compute(&mut self, cluster: &Cluster) -> (PolicyTables, Update) {
         self.read_policies(cluster);
         let mut policies: Vec<&Policy> = self.policies.values().map(|(_, policy)| policy).collect();
         policies.sort_unstable_by(|a, b| a.precedence(b));
 
-        let (new, domains) = tables(cluster, &policies);
-        let isolated = new.pods.values().filter(|pod| pod.ingress.max(pod.egress) >= rule_set::FIRST).count();
+        let node = Node::new(cluster, &policies);
+        let admission =
+            Admission::new(&node, Budget::new(self.room.classes, self.room.blocks, self.room.verdicts));
+        let (refused, domains) = (admission.refused(), node.domains(&admission.admitted));
+        let tables = node.tables(admission.draft);
+        let isolated =
+            tables.pods.values().filter(|pod| pod.ingress.max(pod.egress) >= rule_set::FIRST).count();
         let problems = policies.iter().flat_map(|policy| policy.problems.iter().cloned()).collect();
-        let steps = steps(&self.tables, &new);
-        self.tables = new;
-        Update { steps, isolated, domains, problems }
+        (tables, Update { steps: Vec::new(), isolated, domains, problems, refused })
     }
 
     /// Reads the policies that are new or changed, and forgets those that are gone.

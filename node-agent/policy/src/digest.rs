@@ -9,6 +9,18 @@ use skep_abi::policy::rule_set;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Id(u128);
 
+impl Id {
+    /// Identifies the union of contents, which are sorted and distinct. That of one is the contents themselves.
+    pub(crate) fn of_union(ids: &[Self]) -> Self {
+        if let [single] = ids {
+            return *single;
+        }
+        let mut digest = Digest::new("union");
+        digest.ids(ids);
+        digest.finish()
+    }
+}
+
 /// Computes an [`Id`]. Texts and lists are preceded by their length, so different contents are different bytes. The bytes must not
 /// change: agents would number everything anew after an upgrade.
 pub(crate) struct Digest(Context);

@@ -2,13 +2,17 @@
 //! result to the maps.
 //!
 //! [`Compiler::update`] reads the policies, joins those of each pod on this node to rule sets, divides all addresses into classes that
-//! these rules distinguish, and computes the verdicts of each rule set for each class. [`Verdicts`] decides single connections by the same
+//! these rules distinguish, and computes the verdicts of each rule set for each class. If not all policies fit, it refuses the
+//! largest ones of the namespaces that need most. [`Verdicts`] decides single connections by the same
 //! rule sets, and is also available without the feature `kernel`, for clients.
 #![cfg_attr(not(feature = "kernel"), allow(dead_code))]
 
 pub mod cluster;
 
+#[cfg(feature = "kernel")]
+mod admission;
 mod blocks;
+mod budget;
 mod classes;
 #[cfg(feature = "kernel")]
 mod compiler;
@@ -18,6 +22,8 @@ mod policy;
 #[cfg(feature = "kernel")]
 mod prefixes;
 mod read;
+#[cfg(feature = "kernel")]
+mod reduction;
 mod rule_set;
 mod selection;
 #[cfg(feature = "kernel")]
@@ -29,10 +35,13 @@ mod traffic;
 mod transition;
 mod verdicts;
 
+#[cfg(feature = "kernel")]
+pub use admission::Refused;
 pub use classes::{DNS_PORT, dns_pod};
 pub use cluster::{Cluster, Labels, LocalPod, NamedPort, Pod, Server};
 #[cfg(feature = "kernel")]
 pub use compiler::{Compiler, Update, compile};
+pub use policy::Origin;
 #[cfg(feature = "kernel")]
 pub use tables::DomainRules;
 pub use verdicts::{Connection, Party, Refusal, Verdicts};

@@ -43,6 +43,8 @@ pub(crate) struct Peer {
     /// Equal for equal peers of different policies.
     pub(crate) id: Id,
     pub(crate) members: Members,
+    /// The number of its blocks, selectors and patterns.
+    pub(crate) size: usize,
 }
 
 /// The addresses of a [`Peer`].
@@ -50,10 +52,12 @@ pub(crate) struct Peer {
 pub(crate) enum Members {
     /// Addresses of pods.
     Pods(PodSelector),
-    /// Addresses in a block, except those in the excluded blocks.
+    /// Addresses in a block, except those in the excluded blocks, which do not overlap.
     Block(Block, Vec<Block>),
     /// Addresses of DNS names that match a pattern ([`skep_object::domain`]).
     Domain(Box<str>),
+    /// Addresses of any of these peers, which are of the other kinds.
+    Any(Vec<Arc<Peer>>),
 }
 
 impl Peer {
@@ -69,7 +73,7 @@ impl Peer {
             }
         }
         add_selector(&mut digest, &selector.pods);
-        Arc::new(Self { id: digest.finish(), members: Members::Pods(selector) })
+        Arc::new(Self { id: digest.finish(), members: Members::Pods(selector), size: 1 })
     }
 
     /// A peer with the addresses in a block that are in none of the exceptions.
@@ -87,21 +91,49 @@ impl Peer {
             digest.number(block.length);
             digest.number(block.base);
         }
-        Arc::new(Self { id: digest.finish(), members: Members::Block(block, except) })
+        except.sort_unstable_by_key(|block| (block.base, block.length));
+        except.dedup_by(|inner, outer| outer.contains(*inner));
+        Arc::new(Self { id: digest.finish(), size: 1 + except.len(), members: Members::Block(block, except) })
     }
 
     /// A peer with the addresses of DNS names that match a pattern.
     pub(crate) fn domain(pattern: Box<str>) -> Arc<Self> {
         let mut digest = Digest::new("domain");
         digest.text(&pattern);
-        Arc::new(Self { id: digest.finish(), members: Members::Domain(pattern) })
+        Arc::new(Self { id: digest.finish(), members: Members::Domain(pattern), size: 1 })
+    }
+
+    /// A peer with the addresses of all peers of a rule.
+    pub(crate) fn any(mut peers: Vec<Arc<Self>>) -> Arc<Self> {
+        peers.sort_unstable_by_key(|peer| peer.id);
+        peers.dedup_by_key(|peer| peer.id);
+        if let [single] = peers.as_slice() {
+            return single.clone();
+        }
+        let id = Id::of_union(&peers.iter().map(|peer| peer.id).collect::<Vec<_>>());
+        Arc::new(Self { id, size: peers.iter().map(|peer| peer.size).sum(), members: Members::Any(peers) })
+    }
+
+    /// The peers that it consists of, or itself.
+    pub(crate) fn parts(&self) -> impl Iterator<Item = &Self> {
+        let (parts, own) = match &self.members {
+            Members::Any(parts) => (parts.as_slice(), None),
+            _ => (&[][..], Some(self)),
+        };
+        parts.iter().map(|part| &**part).chain(own)
+    }
+
+    /// Whether it is a block with all addresses of this one.
+    pub(crate) fn has_all_of(&self, range: Block) -> bool {
+        let overlaps = |other: &Block| other.contains(range) || range.contains(*other);
+        matches!(&self.members, Members::Block(block, except) if block.contains(range) && !except.iter().any(overlaps))
     }
 
     /// The selector of its pods, if it is such a peer.
     pub(crate) fn pod_selector(&self) -> Option<&PodSelector> {
         match &self.members {
             Members::Pods(selector) => Some(selector),
-            Members::Block(..) | Members::Domain(_) => None,
+            _ => None,
         }
     }
 
@@ -109,7 +141,7 @@ impl Peer {
     pub(crate) fn domain_pattern(&self) -> Option<&str> {
         match &self.members {
             Members::Domain(pattern) => Some(pattern),
-            Members::Pods(_) | Members::Block(..) => None,
+            _ => None,
         }
     }
 }

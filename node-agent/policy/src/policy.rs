@@ -3,11 +3,37 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use skep_object::LabelSelector;
+use serde_json::Value;
+use skep_object::{LabelSelector, Object};
 
 use crate::NamedPort;
 use crate::peer::{Peer, PodSelector, Scope};
-use crate::traffic::Traffic;
+use crate::traffic::{ALL_PORTS, Traffic};
+
+/// The size up to which rules that deny stay as they are in a policy that does not fit.
+const SMALL_RULES: usize = 64;
+
+/// The API object of a policy.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Origin {
+    /// Its namespace; empty for a ClusterNetworkPolicy.
+    pub namespace: Box<str>,
+    /// Its name.
+    pub name: Box<str>,
+    /// Its UID.
+    pub uid: Box<str>,
+    /// Its kind.
+    pub kind: &'static str,
+    /// Group and version of the kind.
+    pub api_version: Box<str>,
+}
+
+impl std::fmt::Display for Origin {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let separator = if self.namespace.is_empty() { "" } else { "/" };
+        write!(f, "{} {}{separator}{}", self.kind, self.namespace, self.name)
+    }
+}
 
 /// Groups of policies, in the order in which they decide.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -28,6 +54,9 @@ pub(crate) struct Policy {
     pub(crate) priority: i64,
     /// Kind, namespace and name, for people.
     pub(crate) name: String,
+    pub(crate) origin: Arc<Origin>,
+    /// When it was created, in a form that sorts by time.
+    pub(crate) created: Box<str>,
     /// The pods that it applies to.
     pub(crate) subject: PodSelector,
     /// Rules for connections to these pods; none if it does not apply to them.
@@ -39,10 +68,28 @@ pub(crate) struct Policy {
 }
 
 impl Policy {
-    /// A policy without subject and rules.
-    pub(crate) fn new(tier: Tier, name: String) -> Self {
-        let subject = PodSelector { scope: Scope::Named("".into()), pods: LabelSelector::default() };
-        Self { tier, priority: 0, name, subject, ingress: None, egress: None, problems: Vec::new() }
+    /// The policy of an object with this content, still without subject and rules.
+    pub(crate) fn new(tier: Tier, object: &Object, tree: &Value) -> Self {
+        let text = |value: &Value| Box::from(value.as_str().unwrap_or_default());
+        let meta = object.meta();
+        let origin = Origin {
+            namespace: meta.namespace.clone(),
+            name: meta.name.clone(),
+            uid: meta.uid.clone(),
+            kind: if tier == Tier::Network { "NetworkPolicy" } else { "ClusterNetworkPolicy" },
+            api_version: text(&tree["apiVersion"]),
+        };
+        Self {
+            tier,
+            priority: 0,
+            name: origin.to_string(),
+            origin: Arc::new(origin),
+            created: text(&tree["metadata"]["creationTimestamp"]),
+            subject: PodSelector { scope: Scope::Named("".into()), pods: LabelSelector::default() },
+            ingress: None,
+            egress: None,
+            problems: Vec::new(),
+        }
     }
 
     /// The order in which policies decide. The API leaves it open for two with the same priority.
@@ -70,19 +117,45 @@ pub(crate) enum Action {
 pub(crate) struct Rule {
     pub(crate) action: Action,
     /// The other side; none stands for all addresses.
-    pub(crate) peers: Option<Vec<Arc<Peer>>>,
-    pub(crate) ports: Ports,
+    pub(crate) peer: Option<Arc<Peer>>,
+    pub(crate) ports: Arc<Ports>,
 }
 
 impl Rule {
+    /// A rule for these peers; none stands for all addresses.
+    pub(crate) fn new(action: Action, peers: Option<Vec<Arc<Peer>>>, ports: Ports) -> Self {
+        Self { action, peer: peers.map(Peer::any), ports: Arc::new(ports) }
+    }
+
     /// Denies everything.
     pub(crate) fn deny_all() -> Self {
-        Self { action: Action::Deny, peers: None, ports: Ports::all() }
+        Self::new(Action::Deny, None, Ports::all())
+    }
+
+    /// The number of its peers and ports.
+    pub(crate) fn size(&self) -> usize {
+        self.peer.as_ref().map_or(0, |peer| peer.size) + self.ports.size()
+    }
+
+    /// Few rules that allow nothing that these would deny, whatever comes before and after them. Rules that accept are left out. If the
+    /// others are large, all addresses are denied from the lowest to the highest of their ports.
+    pub(crate) fn substitute(rules: &[Self]) -> Vec<Self> {
+        let others = || rules.iter().filter(|rule| rule.action != Action::Accept);
+        if others().map(Self::size).sum::<usize>() <= SMALL_RULES {
+            return others().cloned().collect();
+        }
+        let mut traffic = Traffic::union(others().map(|rule| &rule.ports.traffic));
+        let has_names = others().any(|rule| !rule.ports.names.is_empty());
+        for ranges in &mut traffic.ports {
+            let span = ranges.first().zip(ranges.last()).map(|(first, last)| (first.0, last.1));
+            *ranges = has_names.then_some(ALL_PORTS).or(span).into_iter().collect();
+        }
+        vec![Self::new(Action::Deny, None, traffic.into())]
     }
 }
 
 /// Protocols and ports of the server that a rule applies to.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Ports {
     pub(crate) traffic: Traffic,
     /// Names of ports with their protocol; none stands for all protocols.
@@ -100,27 +173,23 @@ impl Ports {
         Self { traffic: Traffic::default(), names: BTreeSet::from([(name.into(), protocol)]) }
     }
 
-    /// Adds others.
-    pub(crate) fn add(&mut self, others: &Self) {
-        self.traffic = self.traffic.or(&others.traffic);
-        self.names.extend(others.names.iter().cloned());
+    /// The number of its ranges and names.
+    pub(crate) fn size(&self) -> usize {
+        self.traffic.size() + self.names.len()
     }
 
-    /// The traffic, if the server has these named ports.
-    pub(crate) fn resolve<'a>(&self, server: impl IntoIterator<Item = &'a NamedPort>) -> Traffic {
-        let mut traffic = self.traffic.clone();
-        if self.names.is_empty() {
-            return traffic;
-        }
-        for port in server {
-            let has_port = |(name, protocol): &(Box<str>, Option<u8>)| {
-                *name == port.name && protocol.is_none_or(|protocol| protocol == port.protocol)
-            };
-            if self.names.iter().any(has_port) {
-                traffic = traffic.or(&Traffic::range(port.protocol, (port.port, port.port)));
-            }
-        }
-        traffic
+    /// The traffic that its names stand for, if the server has these named ports.
+    pub(crate) fn named_in<'a>(&self, server: impl IntoIterator<Item = &'a NamedPort>) -> Traffic {
+        let is_named = |port: &&NamedPort| {
+            !self.names.is_empty()
+                && [None, Some(port.protocol)]
+                    .into_iter()
+                    .any(|protocol| self.names.contains(&(port.name.clone(), protocol)))
+        };
+        let ports = server.into_iter().filter(is_named);
+        Traffic::union(
+            &ports.map(|port| Traffic::range(port.protocol, (port.port, port.port))).collect::<Vec<_>>(),
+        )
     }
 }
 
@@ -132,8 +201,8 @@ impl From<Traffic> for Ports {
 
 impl FromIterator<Ports> for Ports {
     fn from_iter<I: IntoIterator<Item = Self>>(list: I) -> Self {
-        let mut all = Self::default();
-        list.into_iter().for_each(|ports| all.add(&ports));
-        all
+        let list: Vec<Self> = list.into_iter().collect();
+        let traffic = Traffic::union(list.iter().map(|ports| &ports.traffic));
+        Self { traffic, names: list.into_iter().flat_map(|ports| ports.names).collect() }
     }
 }

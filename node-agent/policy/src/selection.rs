@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use skep_object::LabelSelector;
 use skep_object::selector::Requirement;
 
+use crate::budget::KEPT;
 use crate::peer::{Namespaces, PodSelector, Scope};
 use crate::{Labels, Pod};
 
@@ -37,16 +38,27 @@ impl<'a, T: Copy> FromIterator<(&'a LabelSelector, T)> for SelectorIndex<'a, T> 
 }
 
 impl<T: Copy> SelectorIndex<'_, T> {
-    /// What the selectors that match stand for. Unknown labels are only matched by selectors without requirements.
-    fn matching(&self, labels: Option<&Labels>) -> Vec<T> {
+    /// What the selectors that match stand for. Unknown labels are only matched by selectors without requirements. Adds the work to `steps`.
+    fn matching(&self, labels: Option<&Labels>, steps: &mut usize) -> Vec<T> {
         let Some(labels) = labels else {
+            *steps += self.others.len();
             let all = self.others.iter().filter(|(selector, _)| selector.is_everything());
             return all.map(|(_, item)| *item).collect();
         };
         let by_label = labels.iter().filter_map(|(key, value)| self.by_label.get(&(&**key, &**value)));
-        let candidates = by_label.flatten().chain(&self.others);
+        let candidates =
+            by_label.flatten().chain(&self.others).inspect(|(selector, _)| *steps += size(selector));
         candidates.filter(|(selector, _)| selector.matches(labels)).map(|(_, item)| *item).collect()
     }
+}
+
+/// The number of requirements and values of a selector, plus one.
+fn size(selector: &LabelSelector) -> usize {
+    let of_one = |requirement: &Requirement| match requirement {
+        Requirement::In(_, values) | Requirement::NotIn(_, values) => 1 + values.len(),
+        _ => 1,
+    };
+    1 + selector.0.iter().map(of_one).sum::<usize>()
 }
 
 /// Selectors of pods with what they stand for.
@@ -57,6 +69,8 @@ pub(crate) struct PodSelectors<'a, T> {
     selected: SelectorIndex<'a, (&'a LabelSelector, T)>,
     /// Those that apply to a namespace, for namespaces that were asked for.
     in_namespace: HashMap<Box<str>, SelectorIndex<'a, T>>,
+    /// The work so far, as a budget counts it.
+    steps: usize,
 }
 
 impl<'a, T: Copy> PodSelectors<'a, T> {
@@ -75,18 +89,34 @@ impl<'a, T: Copy> PodSelectors<'a, T> {
             }
         }
         let selected = selected.into_iter().collect();
-        Self { namespaces, named, selected, in_namespace: HashMap::new() }
+        Self { namespaces, named, selected, in_namespace: HashMap::new(), steps: 0 }
     }
 
     /// What the selectors that select a pod stand for, in no order. Of a namespace whose labels are not known, only selectors for all
     /// namespaces and for this one select pods.
     pub(crate) fn of(&mut self, pod: &Pod) -> Vec<T> {
-        let index = self.in_namespace.entry(pod.namespace.clone()).or_insert_with(|| {
-            let labels = self.namespaces.get(&pod.namespace).map(|labels| &**labels);
-            let named = self.named.get(&*pod.namespace).into_iter().flatten().copied();
-            named.chain(self.selected.matching(labels)).collect()
-        });
-        index.matching(Some(&pod.labels))
+        if !self.has_any_in(&pod.namespace) {
+            return Vec::new();
+        }
+        self.in_namespace[&pod.namespace].matching(Some(&pod.labels), &mut self.steps)
+    }
+
+    /// Whether any selector may select pods of a namespace.
+    pub(crate) fn has_any_in(&mut self, namespace: &str) -> bool {
+        if !self.in_namespace.contains_key(namespace) {
+            let labels = self.namespaces.get(namespace).map(|labels| &**labels);
+            let named = self.named.get(namespace).into_iter().flatten().copied();
+            let selectors = named.chain(self.selected.matching(labels, &mut self.steps));
+            let index = selectors.inspect(|(selector, _)| self.steps += size(selector) * KEPT / 4).collect();
+            self.in_namespace.insert(namespace.into(), index);
+        }
+        let index = &self.in_namespace[namespace];
+        !index.by_label.is_empty() || !index.others.is_empty()
+    }
+
+    /// The work since the last call.
+    pub(crate) fn take_steps(&mut self) -> usize {
+        std::mem::take(&mut self.steps)
     }
 }
 

@@ -1,182 +1,277 @@
-//! Computes the contents of the eBPF maps from policies and pods.
+//! Computes the contents of the eBPF maps from policies and pods, within a budget.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::rc::Rc;
+use std::sync::Arc;
 
 use skep_abi::policy::{ANY_CLASS, pod_flags, rule_set};
 use skep_abi::proto::{TCP, UDP};
 use skep_abi::{PodPolicies, VerdictKey};
 use skep_dataplane::PolicyTables;
 
-use crate::classes::{Classes, DNS_PORT, DnsClass};
+use crate::budget::{Budget, KEPT, Limit};
+use crate::classes::{Classes, DNS_PORT, DnsClass, PodAddresses};
 use crate::digest::{Id, Numbers};
-use crate::peer::{Namespaces, PodSelector};
-use crate::policy::Policy;
+use crate::policy::{Origin, Policy, Rule, Tier};
 use crate::prefixes::{Entry, entries};
 use crate::rule_set::RuleSet;
 use crate::selection::PodSelectors;
 use crate::traffic::Traffic;
 use crate::{Cluster, NamedPort, Pod};
 
-/// Verdicts as in [`PolicyTables`].
-pub(crate) type Verdicts = BTreeMap<(VerdictKey, u32), u32>;
-
 /// The DNS names in the rules of this node's pods.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DomainRules {
-    /// Patterns ([`skep_object::domain`]).
-    pub patterns: BTreeSet<Box<str>>,
+    /// Patterns ([`skep_object::domain`]), each with the policies that have it.
+    pub patterns: BTreeMap<Box<str>, BTreeSet<Arc<Origin>>>,
     /// Interfaces of the pods that have such rules.
     pub pods: BTreeSet<u32>,
 }
 
-/// Computes the tables. The policies are in the order in which they decide.
-pub(crate) fn tables(cluster: &Cluster, policies: &[&Policy]) -> (PolicyTables, DomainRules) {
-    let mut sets = RuleSets::new(policies, &cluster.namespaces);
-    let mut known: HashMap<&Pod, (u64, u64)> = HashMap::new();
-    let mut pods = BTreeMap::new();
-    for local in &cluster.local {
-        let (ingress, egress) = match &local.pod {
-            Some(pod) => *known.entry(pod).or_insert_with(|| sets.of_pod(pod)),
-            None => (rule_set::CLOSED, rule_set::CLOSED),
-        };
-        let flags = if local.any_source { pod_flags::ANY_SOURCE } else { 0 };
-        pods.insert(local.ifindex, PodPolicies { ingress, egress, flags });
-    }
-    let domains = domain_rules(&sets.by_number, &pods);
-    let classes = Classes::new(cluster, &sets.by_number);
-    let verdicts = verdicts(&sets.by_number, &classes);
-    (PolicyTables { classes: classes.addresses, blocks: classes.blocks, verdicts, pods }, domains)
+/// The rules of a policy for one direction. They are in force together, or not at all.
+pub(crate) struct Part<'a> {
+    pub(crate) policy: &'a Policy,
+    pub(crate) is_ingress: bool,
+    pub(crate) rules: &'a [Rule],
+    /// What is in force otherwise.
+    pub(crate) substitute: Vec<Rule>,
 }
 
-fn domain_rules(sets: &BTreeMap<u64, RuleSet>, pods: &BTreeMap<u32, PodPolicies>) -> DomainRules {
-    let mut domains = DomainRules::default();
-    for (&number, set) in sets {
-        let patterns: Vec<&str> = set.peers.values().filter_map(|peer| peer.domain_pattern()).collect();
-        if patterns.is_empty() {
-            continue;
+/// The parts that apply to a pod in one direction, by their position.
+struct Subject<'a> {
+    pod: &'a Pod,
+    is_ingress: bool,
+    parts: Vec<usize>,
+}
+
+/// The pods of this node with the policies that apply to them.
+pub(crate) struct Node<'a> {
+    cluster: &'a Cluster,
+    addresses: PodAddresses<'a>,
+    /// In the order in which they decide.
+    pub(crate) parts: Vec<Part<'a>>,
+    subjects: Vec<Subject<'a>>,
+    /// For each known pod the position of its subject for ingress. The next one is for egress.
+    subject_of: HashMap<&'a Pod, usize>,
+}
+
+/// Tables whose size is known, before they are written out.
+pub(crate) struct Draft {
+    /// The number of each subject's rule set.
+    numbers: Vec<u64>,
+    pub(crate) sets: BTreeMap<u64, RuleSet>,
+    pub(crate) classes: Classes,
+    rows: Rows,
+}
+
+/// The verdicts for pairs of a rule set and a class.
+type Rows = Vec<(u64, u64, Rc<[Entry]>)>;
+
+impl<'a> Node<'a> {
+    /// Finds the policies of each pod. They are given in the order in which they decide.
+    pub(crate) fn new(cluster: &'a Cluster, policies: &[&'a Policy]) -> Self {
+        let mut parts = Vec::new();
+        for &policy in policies {
+            parts.extend(policy.ingress.as_deref().map(|rules| (policy, true, rules)));
+            parts.extend(policy.egress.as_deref().map(|rules| (policy, false, rules)));
         }
-        domains.patterns.extend(patterns.into_iter().map(Box::<str>::from));
-        let users = pods.iter().filter(|(_, sets)| sets.egress == number);
-        domains.pods.extend(users.map(|(ifindex, _)| *ifindex));
+        let needs_namespaces = parts.iter().any(|(policy, ..)| policy.subject.needs_namespaces());
+        let selectors = parts.iter().map(|(policy, ..)| &policy.subject).zip(0_usize..);
+        let mut selectors = PodSelectors::new(selectors, &cluster.namespaces);
+        let (mut subjects, mut subject_of) = (Vec::new(), HashMap::new());
+        let mut is_used = vec![false; parts.len()];
+        for pod in cluster.local.iter().filter_map(|local| local.pod.as_deref()) {
+            // The labels of a new namespace will be known soon.
+            let is_known = !needs_namespaces || cluster.namespaces.contains_key(&pod.namespace);
+            if !is_known || subject_of.contains_key(pod) {
+                continue;
+            }
+            let mut found = selectors.of(pod);
+            found.sort_unstable();
+            found.iter().for_each(|part| is_used[*part] = true);
+            let (ingress, egress) = found.iter().partition(|part| parts[**part].1);
+            subject_of.insert(pod, subjects.len());
+            subjects.push(Subject { pod, is_ingress: true, parts: ingress });
+            subjects.push(Subject { pod, is_ingress: false, parts: egress });
+        }
+        let (mut used, mut positions) = (Vec::new(), Vec::new());
+        for ((policy, is_ingress, rules), is_used) in parts.into_iter().zip(is_used) {
+            positions.push(used.len());
+            used.extend(is_used.then(|| Part {
+                policy,
+                is_ingress,
+                rules,
+                substitute: Rule::substitute(rules),
+            }));
+        }
+        subjects.iter_mut().flat_map(|subject| &mut subject.parts).for_each(|part| *part = positions[*part]);
+        Self { cluster, addresses: PodAddresses::new(cluster), parts: used, subjects, subject_of }
     }
-    domains
-}
 
-/// What the rule sets of a pod depend on: the positions of its policies in the list, and its named ports.
-type RuleSetKey<'a> = (Vec<usize>, &'a [NamedPort]);
+    /// Computes the tables in which the `admitted` parts are in force, and the substitutes of the others. With a namespace, they have
+    /// only its pods and its own policies.
+    pub(crate) fn draft(
+        &self,
+        admitted: &[bool],
+        namespace: Option<&str>,
+        budget: &mut Budget,
+    ) -> Result<Draft, Limit> {
+        let tier = |part: usize| self.parts[part].policy.tier;
+        let rules =
+            |part: usize| if admitted[part] { self.parts[part].rules } else { &self.parts[part].substitute };
+        let (mut numbers, mut sets, mut ids) = (Vec::new(), BTreeMap::new(), Numbers::default());
+        let mut known: HashMap<(Vec<usize>, Option<Vec<NamedPort>>), u64> = HashMap::new();
+        for subject in
+            self.subjects.iter().filter(|one| namespace.is_none_or(|name| *name == *one.pod.namespace))
+        {
+            // Of NetworkPolicies without rules, one is enough.
+            let isolating = subject.parts.iter().find(|part| tier(**part) == Tier::Network);
+            let matters = |part: &&usize| {
+                let is_included = namespace.is_none() || tier(**part) == Tier::Network;
+                is_included && (!rules(**part).is_empty() || Some(*part) == isolating)
+            };
+            let parts: Vec<usize> = subject.parts.iter().filter(matters).copied().collect();
+            let mut names = BTreeSet::new();
+            for rule in parts.iter().flat_map(|part| rules(*part)) {
+                budget.work(1 + rule.ports.names.len())?;
+                names.extend(rule.ports.names.iter().map(|(name, _)| name));
+            }
+            let ports = subject.pod.ports.iter().filter(|port| names.contains(&port.name)).cloned();
+            let key = (parts, subject.is_ingress.then(|| ports.collect()));
+            if let Some(number) = known.get(&key) {
+                numbers.push(*number);
+                continue;
+            }
+            let policies = key.0.iter().map(|part| (tier(*part), rules(*part)));
+            let number = RuleSet::new(policies, key.1.as_deref(), budget)?.map_or(rule_set::OPEN, |set| {
+                let number = ids.of(set.id());
+                sets.entry(number).or_insert(set);
+                number
+            });
+            known.insert(key, number);
+            numbers.push(number);
+        }
+        let classes = Classes::new(self.cluster, &self.addresses, &sets, budget)?;
+        let rows = rows(&sets, &classes, budget)?;
+        Ok(Draft { numbers, sets, classes, rows })
+    }
 
-/// The rule sets of the pods on this node.
-struct RuleSets<'a> {
-    policies: &'a [&'a Policy],
-    namespaces: &'a Namespaces,
-    /// The positions of policies in the list, by the pods that they apply to.
-    subjects: PodSelectors<'a, usize>,
-    /// Whether the labels of namespaces matter for any of them.
-    needs_namespaces: bool,
-    /// The numbers for pods with these policies and named ports, whatever else their labels are.
-    known: HashMap<RuleSetKey<'a>, (u64, u64)>,
-    by_number: BTreeMap<u64, RuleSet>,
-    numbers: Numbers,
-}
+    /// Writes out a draft for all namespaces. Without one, all pods with policies are closed.
+    pub(crate) fn tables(&self, draft: Option<Draft>) -> PolicyTables {
+        let number = |subject: usize| match &draft {
+            Some(draft) => draft.numbers[subject],
+            None if self.subjects[subject].parts.is_empty() => rule_set::OPEN,
+            None => rule_set::CLOSED,
+        };
+        let mut tables = PolicyTables::default();
+        for local in &self.cluster.local {
+            let subject = local.pod.as_deref().and_then(|pod| self.subject_of.get(pod));
+            let [ingress, egress] =
+                [0, 1].map(|next| subject.map_or(rule_set::CLOSED, |first| number(first + next)));
+            let flags = if local.any_source { pod_flags::ANY_SOURCE } else { 0 };
+            tables.pods.insert(local.ifindex, PodPolicies { ingress, egress, flags });
+        }
+        let Some(Draft { classes, rows, .. }) = draft else { return tables };
+        let verdicts = rows.iter().flat_map(|&(set, class, ref entries)| {
+            entries.iter().map(move |entry| {
+                let (proto, port) = (entry.proto, entry.port.to_be_bytes());
+                ((VerdictKey { set, class, proto, port, pad: [0; 5] }, entry.length), entry.verdict)
+            })
+        });
+        let blocks = classes.blocks.into_iter().collect();
+        PolicyTables { classes: classes.addresses, blocks, verdicts: verdicts.collect(), ..tables }
+    }
 
-impl<'a> RuleSets<'a> {
-    /// Prepares to join these policies, which are in the order in which they decide.
-    fn new(policies: &'a [&'a Policy], namespaces: &'a Namespaces) -> Self {
-        let mut subjects: Vec<(&PodSelector, usize)> = Vec::new();
-        for (position, policy) in policies.iter().enumerate() {
-            if policy.ingress.is_some() || policy.egress.is_some() {
-                subjects.push((&policy.subject, position));
+    /// The DNS names in the `admitted` parts.
+    pub(crate) fn domains(&self, admitted: &[bool]) -> DomainRules {
+        let mut domains = DomainRules::default();
+        let mut has_names = vec![false; self.parts.len()];
+        for (position, part) in self.parts.iter().enumerate().filter(|(position, _)| admitted[*position]) {
+            let peers = part.rules.iter().filter_map(|rule| rule.peer.as_ref()).flat_map(|peer| peer.parts());
+            for pattern in peers.filter_map(|peer| peer.domain_pattern()) {
+                domains.patterns.entry(pattern.into()).or_default().insert(part.policy.origin.clone());
+                has_names[position] = true;
             }
         }
-        Self {
-            policies,
-            namespaces,
-            needs_namespaces: subjects.iter().any(|(subject, _)| subject.needs_namespaces()),
-            subjects: PodSelectors::new(subjects, namespaces),
-            known: HashMap::new(),
-            by_number: BTreeMap::new(),
-            numbers: Numbers::default(),
+        for local in &self.cluster.local {
+            let subject = local.pod.as_deref().and_then(|pod| self.subject_of.get(pod));
+            if subject.is_some_and(|first| self.subjects[first + 1].parts.iter().any(|part| has_names[*part]))
+            {
+                domains.pods.insert(local.ifindex);
+            }
         }
-    }
-
-    /// The numbers of a pod's rule sets for ingress and egress.
-    fn of_pod(&mut self, pod: &'a Pod) -> (u64, u64) {
-        if self.needs_namespaces && !self.namespaces.contains_key(&pod.namespace) {
-            // The namespace is new, and its labels will be known soon.
-            return (rule_set::CLOSED, rule_set::CLOSED);
-        }
-        let mut positions = self.subjects.of(pod);
-        positions.sort_unstable();
-        let key = (positions, &*pod.ports);
-        if let Some(numbers) = self.known.get(&key) {
-            return *numbers;
-        }
-        let selecting: Vec<&Policy> = key.0.iter().map(|position| self.policies[*position]).collect();
-        let ingress = selecting.iter().filter_map(|policy| Some((policy.tier, policy.ingress.as_deref()?)));
-        let egress = selecting.iter().filter_map(|policy| Some((policy.tier, policy.egress.as_deref()?)));
-        let (ingress, egress) = (RuleSet::new(ingress, Some(&*pod.ports)), RuleSet::new(egress, None));
-        let numbers = (self.number(ingress), self.number(egress));
-        self.known.insert(key, numbers);
-        numbers
-    }
-
-    fn number(&mut self, set: Option<RuleSet>) -> u64 {
-        let Some(set) = set else { return rule_set::OPEN };
-        let number = self.numbers.of(set.id());
-        self.by_number.entry(number).or_insert(set);
-        number
+        domains
     }
 }
 
 /// The verdicts of each rule set for each class that it distinguishes from other addresses.
-fn verdicts(sets: &BTreeMap<u64, RuleSet>, classes: &Classes) -> Verdicts {
+fn rows(sets: &BTreeMap<u64, RuleSet>, classes: &Classes, budget: &mut Budget) -> Result<Rows, Limit> {
     let mut classes_of: HashMap<Id, Vec<u64>> = HashMap::new();
     for (&class, members) in &classes.members {
         members.iter().for_each(|id| classes_of.entry(*id).or_default().push(class));
     }
-    let mut verdicts = Vec::new();
+    let mut rows = Rows::new();
     for (&set, rules) in sets {
-        let mut add = |class: u64, entries: &[Entry]| {
-            verdicts.extend(entries.iter().map(|entry| {
-                let (proto, port) = (entry.proto, entry.port.to_be_bytes());
-                ((VerdictKey { set, class, proto, port, pad: [0; 5] }, entry.length), entry.verdict)
-            }));
+        let mut add = |class: u64, entries: Rc<[Entry]>, budget: &mut Budget| {
+            budget.spend(Limit::Verdicts, entries.len())?;
+            rows.extend((!entries.is_empty()).then_some((set, class, entries)));
+            Ok(())
         };
-        let by_default = rules.allowed(&[], &[]);
-        add(ANY_CLASS, &entries(&by_default, &Traffic::default()));
+        let by_default = rules.allowed(&[], &[], budget)?;
+        add(ANY_CLASS, entries(&by_default, &Traffic::default()).into(), budget)?;
 
+        budget.work(if rules.port_names.is_empty() { 0 } else { classes.ports.len() })?;
         let named = classes.ports.iter().filter(|(_, port)| rules.port_names.contains(&port.name));
-        let ids = rules.peers.keys().chain(named.map(|(id, _)| id));
-        let matches =
-            ids.flat_map(|id| classes_of.get(id).into_iter().flatten().map(move |class| (*class, *id)));
-        let mut matches: Vec<(u64, Id)> = matches.collect();
+        let mut matches: Vec<(u64, Id)> = Vec::new();
+        for id in rules.groups().chain(named.map(|(id, _)| id)) {
+            matches.extend(classes_of.get(id).into_iter().flatten().map(|class| (*class, *id)));
+        }
+        budget.work(matches.len() * KEPT / 4)?;
         matches.sort_unstable();
         // Most classes differ in what other rule sets distinguish.
-        let mut known: HashMap<Vec<Id>, Vec<Entry>> = HashMap::new();
+        let mut known: HashMap<Vec<Id>, Rc<[Entry]>> = HashMap::new();
         for same_class in matches.chunk_by(|(a, _), (b, _)| a == b) {
-            let ids = same_class.iter().map(|(_, id)| *id).collect();
-            let entries = known
-                .entry(ids)
-                .or_insert_with_key(|ids| entries(&allowed(rules, classes, ids), &by_default));
-            add(same_class[0].0, entries);
+            let ids: Vec<Id> = same_class.iter().map(|(_, id)| *id).collect();
+            let entries = match known.get(&ids) {
+                Some(entries) => entries.clone(),
+                None => {
+                    let entries = entries(&allowed(rules, classes, &ids, budget)?, &by_default);
+                    known.entry(ids).or_insert(entries.into()).clone()
+                }
+            };
+            add(same_class[0].0, entries, budget)?;
         }
-        for server in &classes.servers {
-            add(server.class, &entries(&allowed_to_server(rules, classes, server), &by_default));
+        for (&class, server) in &classes.servers {
+            let allowed = allowed_to_server(rules, classes, server, budget)?;
+            add(class, entries(&allowed, &by_default).into(), budget)?;
         }
     }
-    verdicts.into_iter().collect()
+    Ok(rows)
 }
 
-/// What rules allow for addresses with these peers and named ports.
-fn allowed(rules: &RuleSet, classes: &Classes, contents: &[Id]) -> Traffic {
+/// What rules allow for addresses with these groups and named ports.
+fn allowed(
+    rules: &RuleSet,
+    classes: &Classes,
+    contents: &[Id],
+    budget: &mut Budget,
+) -> Result<Traffic, Limit> {
+    budget.work(contents.len())?;
     let ports: Vec<_> = contents.iter().filter_map(|id| classes.ports.get(id)).collect();
-    rules.allowed(contents, &ports)
+    rules.allowed(contents, &ports, budget)
 }
 
-/// What rules allow for the address of a DNS server: on its ports, what they allow for a pod that listens on the usual one.
-fn allowed_to_server(rules: &RuleSet, classes: &Classes, server: &DnsClass) -> Traffic {
-    let as_pod = allowed(rules, classes, &server.as_pod);
-    let mut traffic = allowed(rules, classes, &server.peers);
+/// What rules allow for the address of a DNS server: on its ports, what they allow for a pod that listens on the usual one, with the
+/// server's address or with any address of the pod network.
+fn allowed_to_server(
+    rules: &RuleSet,
+    classes: &Classes,
+    server: &DnsClass,
+    budget: &mut Budget,
+) -> Result<Traffic, Limit> {
+    let mut allowed = |contents| allowed(rules, classes, contents, budget);
+    let as_pod = allowed(&server.as_pod)?.or(&allowed(&server.in_pod_range)?);
+    let mut traffic = allowed(&server.groups)?;
     for proto in [TCP, UDP] {
         for &port in &server.ports {
             let port = Traffic::range(proto, (port, port));
@@ -184,5 +279,5 @@ fn allowed_to_server(rules: &RuleSet, classes: &Classes, server: &DnsClass) -> T
                 if as_pod.contains(proto, DNS_PORT) { traffic.or(&port) } else { traffic.without(&port) };
         }
     }
-    traffic
+    Ok(traffic)
 }

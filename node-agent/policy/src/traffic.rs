@@ -12,7 +12,7 @@ pub(crate) type Range = (u16, u16);
 pub(crate) const ALL_PORTS: Range = (0, u16::MAX);
 
 /// A set of protocols and ports.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Traffic {
     /// Whether it has the other protocols, such as ICMP; policies do not distinguish them.
     pub(crate) others: bool,
@@ -38,6 +38,29 @@ impl Traffic {
             Some(index) => contains(&self.ports[index], port),
             None => self.others,
         }
+    }
+
+    /// The number of its ranges.
+    pub(crate) fn size(&self) -> usize {
+        self.ports.iter().map(Vec::len).sum()
+    }
+
+    /// The union of any number of sets.
+    pub(crate) fn union<'a>(sets: impl IntoIterator<Item = &'a Self>) -> Self {
+        let mut union = Self::default();
+        for set in sets {
+            union.others |= set.others;
+            union.ports.iter_mut().zip(&set.ports).for_each(|(all, ranges)| all.extend(ranges));
+        }
+        for ranges in &mut union.ports {
+            ranges.sort_unstable();
+            ranges.dedup_by(|next, kept| {
+                let joins = next.0 <= kept.1.saturating_add(1);
+                kept.1 = if joins { kept.1.max(next.1) } else { kept.1 };
+                joins
+            });
+        }
+        union
     }
 
     /// The union of both sets.
@@ -67,20 +90,26 @@ pub(crate) fn combine(a: &[Range], b: &[Range], keep: fn(bool, bool) -> bool) ->
         let (rest, is_kept) = if a.is_empty() { (b, keep(false, true)) } else { (a, keep(true, false)) };
         return if is_kept { rest.to_vec() } else { Vec::new() };
     }
-    // Between two of these ports, membership does not change.
-    let bounds = a.iter().chain(b).flat_map(|&(first, last)| [u32::from(first), u32::from(last) + 1]);
-    let mut bounds: Vec<u32> = bounds.collect();
-    bounds.sort_unstable();
-    bounds.dedup();
-    let mut kept: Vec<Range> = Vec::new();
-    for part in bounds.windows(2) {
-        let (first, last) = (part[0] as u16, (part[1] - 1) as u16);
-        if !keep(contains(a, first), contains(b, first)) {
-            continue;
+    // Whether ranges have a port, and the next port for which that differs. Ranges before the port are removed.
+    let at = |ranges: &mut &[Range], port: u32| {
+        if ranges.first().is_some_and(|&(_, last)| u32::from(last) < port) {
+            *ranges = &ranges[1..];
         }
+        match ranges.first() {
+            Some(&(first, last)) if u32::from(first) <= port => (true, u32::from(last) + 1),
+            Some(&(first, _)) => (false, u32::from(first)),
+            None => (false, 1 << u16::BITS),
+        }
+    };
+    let (mut a, mut b, mut port) = (a, b, 0);
+    let mut kept: Vec<Range> = Vec::new();
+    while let Ok(first) = u16::try_from(port) {
+        let ((in_a, next_a), (in_b, next_b)) = (at(&mut a, port), at(&mut b, port));
+        port = next_a.min(next_b);
         match kept.last_mut() {
-            Some((_, end)) if u32::from(*end) + 1 == part[0] => *end = last,
-            _ => kept.push((first, last)),
+            _ if !(in_a || in_b) || !keep(in_a, in_b) => {}
+            Some((_, end)) if *end + 1 == first => *end = (port - 1) as u16,
+            _ => kept.push((first, (port - 1) as u16)),
         }
     }
     kept

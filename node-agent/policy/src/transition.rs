@@ -3,194 +3,221 @@
 //! A step is written in this order: verdicts, classes, rule sets of pods; then what it lacks is deleted. The numbers of rule sets and
 //! classes depend on their contents, so no step changes a verdict that is in use. What remains is that rule sets and classes must not
 //! change in the same step where a pod would need verdicts of an old rule set for a new class, or the other way round.
+//!
+//! Each step fits into the maps beside the one before. Where no such steps exist, the pods with the largest rule sets that change are
+//! closed during the update.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use skep_abi::policy::{ANY_CLASS, rule_set};
 use skep_abi::{Addr, PodPolicies, VerdictKey};
-use skep_dataplane::PolicyTables;
+use skep_dataplane::{PolicyRoom, PolicyTables};
 
-use crate::blocks::{Block, BlockMap};
-use crate::tables::Verdicts;
+use crate::reduction::{ByClass, ClassMap, Verdict, reduced, rule_sets, times};
 
 /// The rule sets of a pod before its first update.
 const NEW_POD: PodPolicies = PodPolicies { ingress: rule_set::CLOSED, egress: rule_set::CLOSED, flags: 0 };
 
+/// The rule set that a pod has in a direction before the update, and the one after it.
+type Move = (u64, u64);
+
 /// The tables to write one after the other; the last are `new`. None if nothing changes.
-pub(crate) fn steps(old: &PolicyTables, new: &PolicyTables) -> Vec<PolicyTables> {
+pub(crate) fn steps(old: &PolicyTables, new: &PolicyTables, room: PolicyRoom) -> Vec<PolicyTables> {
     if old == new {
         return Vec::new();
     }
-    let (before, after) = (ClassMap::new(old), ClassMap::new(new));
-    let moves = moves(old, new);
-    let leaves_rules = moves.iter().any(|(from, _)| *from >= rule_set::FIRST);
-    let gets_rules = moves.iter().any(|(_, to)| *to >= rule_set::FIRST);
-
-    let mut steps = Vec::new();
-    let mut rest = Leftovers::new(&before, &after, gets_rules);
-    if leaves_rules && (!rest.is_empty() || before.any_differs(new)) {
-        steps.extend(joint_steps(old, new, &before, &after));
-        rest = Leftovers::new(&before, &after, false);
-    }
-    if !rest.is_empty() {
-        let mut settled = new.clone();
-        settled.classes.extend(rest.addresses);
-        settled.blocks.extend(rest.blocks);
-        steps.push(settled);
-    }
-    steps.push(new.clone());
+    let mut steps = open_steps(old, new, room).unwrap_or_else(|| reduced_steps(old, new, room));
+    steps.dedup();
     steps
 }
 
-/// The rule sets that pods leave, with those that they get instead.
-fn moves(old: &PolicyTables, new: &PolicyTables) -> Vec<(u64, u64)> {
-    let mut moves = Vec::new();
-    for (pod, now) in &new.pods {
+/// Steps during which no pod is closed, if the maps have room for them.
+fn open_steps(old: &PolicyTables, new: &PolicyTables, room: PolicyRoom) -> Option<Vec<PolicyTables>> {
+    let fit = |steps: &Vec<PolicyTables>| {
+        std::iter::once(old).chain(steps).zip(steps).all(|(before, step)| before.has_room_for(step, room))
+    };
+    let (before, after) = (ClassMap::new(old), ClassMap::new(new));
+    direct_steps(&before, &after).filter(fit).or_else(|| joint_steps(&before, &after, room).filter(fit))
+}
+
+/// Steps by way of smaller tables, in which as few pods as possible are closed.
+fn reduced_steps(old: &PolicyTables, new: &PolicyTables, room: PolicyRoom) -> Vec<PolicyTables> {
+    let with_closed = |closed: &BTreeSet<Move>| {
+        let [mut first, mut last] = [old, new].map(PolicyTables::clone);
+        first.pods.clear();
+        for (pod, now) in &mut last.pods {
+            let mut before = PodPolicies { flags: now.flags, ..*old.pods.get(pod).unwrap_or(&NEW_POD) };
+            for (from, to) in [(&mut before.ingress, &mut now.ingress), (&mut before.egress, &mut now.egress)]
+            {
+                if closed.contains(&(*from, *to)) {
+                    (*from, *to) = (rule_set::CLOSED, rule_set::CLOSED);
+                }
+            }
+            first.pods.insert(*pod, before);
+        }
+        let (from, to) = (reduced(&first), reduced(&last));
+        drop(last);
+        let between = open_steps(&from, &to, room)?;
+        // The pods are closed before the classes change that only they distinguish.
+        let sets = rule_sets(&first);
+        first.verdicts.retain(|(key, _), _| sets.contains(&key.set));
+        Some([first, from].into_iter().chain(between).chain([new.clone()]).collect())
+    };
+    let (before, after) = (times(old, room), times(new, room));
+    let level = |(from, to): &Move| {
+        before.get(from).into_iter().chain(after.get(to)).min().map(|times| times.max(&1).ilog2())
+    };
+    let all: BTreeSet<Move> = moves(old, new).filter(|one| level(one).is_some()).collect();
+    let changing: BTreeSet<Move> = all.iter().filter(|(from, to)| from != to).copied().collect();
+    // Rule sets that stay are closed only if it is their own peers that lack room.
+    let mut attempts = vec![BTreeSet::new()];
+    for candidates in [changing, all] {
+        let levels: BTreeSet<_> = candidates.iter().map(level).collect();
+        attempts.extend(
+            levels
+                .iter()
+                .map(|up_to| candidates.iter().filter(|one| level(one) <= *up_to).copied().collect()),
+        );
+    }
+    attempts.iter().find_map(with_closed).unwrap_or_else(|| vec![new.clone()])
+}
+
+/// The rule sets of all pods before and after the update.
+fn moves(old: &PolicyTables, new: &PolicyTables) -> impl Iterator<Item = Move> {
+    new.pods.iter().flat_map(|(pod, now)| {
         let before = old.pods.get(pod).unwrap_or(&NEW_POD);
-        moves.extend([(before.ingress, now.ingress), (before.egress, now.egress)]);
-    }
-    moves.retain(|(from, to)| from != to);
-    moves
+        [(before.ingress, now.ingress), (before.egress, now.egress)]
+    })
 }
 
-/// Finds classes as the programs do.
-struct ClassMap<'a> {
-    tables: &'a PolicyTables,
-    blocks: BlockMap<u64>,
+/// The rule sets that pods leave.
+fn left_sets(old: &PolicyTables, new: &PolicyTables) -> BTreeSet<u64> {
+    moves(old, new)
+        .filter(|(from, to)| from != to && *from >= rule_set::FIRST)
+        .map(|(from, _)| from)
+        .collect()
 }
 
-impl<'a> ClassMap<'a> {
-    fn new(tables: &'a PolicyTables) -> Self {
-        let mut blocks = BlockMap::new();
-        for (&key, &class) in &tables.blocks {
-            blocks.insert(Block::from_key(key), class);
-        }
-        Self { tables, blocks }
+/// The steps of an update in which no pod leaves a rule set while classes change.
+fn direct_steps(before: &ClassMap<'_>, after: &ClassMap<'_>) -> Option<Vec<PolicyTables>> {
+    let (old, new) = (before.tables, after.tables);
+    // Addresses and blocks that have no entry any more get one with their new class, so that it applies before pods change their rule sets
+    // and before verdicts are deleted. Those without a class need one only if pods get rules: without verdicts, those for all apply.
+    let gets_rules = moves(old, new).any(|(from, to)| from != to && to >= rule_set::FIRST);
+    let changed = |old: u64, new: u64| (old != new && (gets_rules || new != ANY_CLASS)).then_some(new);
+    let addresses = old.classes.iter().filter(|(address, _)| !new.classes.contains_key(address));
+    let addresses: Vec<(Addr, u64)> = addresses
+        .filter_map(|(&address, &class)| Some((address, changed(class, after.of_address(address))?)))
+        .collect();
+    let blocks = old.blocks.iter().filter(|(block, _)| !new.blocks.contains_key(block));
+    let blocks: Vec<((Addr, u32), u64)> =
+        blocks.filter_map(|(&block, &class)| Some((block, changed(class, after.of_block(block))?))).collect();
+    let has_leftovers = !addresses.is_empty() || !blocks.is_empty();
+    let classes_change = || {
+        has_leftovers
+            || new.classes.iter().any(|(address, class)| before.of_address(*address) != *class)
+            || new.blocks.iter().any(|(block, class)| before.of_block(*block) != *class)
+    };
+    if !left_sets(old, new).is_empty() && classes_change() {
+        return None;
     }
-
-    fn of_address(&self, address: Addr) -> u64 {
-        let own = self.tables.classes.get(&address).copied();
-        own.unwrap_or_else(|| self.of_block((address, u128::BITS)))
-    }
-
-    fn of_block(&self, block: (Addr, u32)) -> u64 {
-        self.blocks.get(Block::from_key(block)).copied().unwrap_or(ANY_CLASS)
-    }
-
-    /// Whether other tables assign another class to an address or block.
-    fn any_differs(&self, other: &PolicyTables) -> bool {
-        other.classes.iter().any(|(address, class)| self.of_address(*address) != *class)
-            || other.blocks.iter().any(|(block, class)| self.of_block(*block) != *class)
-    }
+    let mut steps = vec![new.clone(); 1 + usize::from(has_leftovers)];
+    steps[0].classes.extend(addresses);
+    steps[0].blocks.extend(blocks);
+    Some(steps)
 }
 
-/// Addresses and blocks that have no entry any more, with the class that they get thereby. An entry with this class makes the change
-/// happen before pods change their rule sets and before verdicts are deleted.
-struct Leftovers {
-    addresses: Vec<(Addr, u64)>,
-    blocks: Vec<((Addr, u32), u64)>,
-}
-
-impl Leftovers {
-    /// Addresses without a class are only needed if pods get rules in the same step: without verdicts, those for all addresses apply.
-    fn new(before: &ClassMap<'_>, after: &ClassMap<'_>, gets_rules: bool) -> Self {
-        let matters = |old: u64, new: u64| old != new && (gets_rules || new != ANY_CLASS);
-        let (mut addresses, mut blocks) = (Vec::new(), Vec::new());
-        for (&address, &class) in &before.tables.classes {
-            if !after.tables.classes.contains_key(&address) && matters(class, after.of_address(address)) {
-                addresses.push((address, after.of_address(address)));
-            }
-        }
-        for (&block, &class) in &before.tables.blocks {
-            if !after.tables.blocks.contains_key(&block) && matters(class, after.of_block(block)) {
-                blocks.push((block, after.of_block(block)));
-            }
-        }
-        Self { addresses, blocks }
-    }
-
-    fn is_empty(&self) -> bool {
-        self.addresses.is_empty() && self.blocks.is_empty()
-    }
-}
-
-/// The steps before and after pods change their rule sets. In both, what changes its class is in a joint one. That has the verdicts of
-/// the class before for the old rule sets, and those of the class after for the new ones.
-fn joint_steps(
-    old: &PolicyTables,
-    new: &PolicyTables,
-    before: &ClassMap<'_>,
-    after: &ClassMap<'_>,
-) -> [PolicyTables; 2] {
-    let mut joints: BTreeMap<(u64, u64), u64> = BTreeMap::new();
-    let mut join = |before: u64, after: u64| *joints.entry((before, after)).or_insert(joint(before, after));
+/// Steps in which each address is in a joint class while pods change their rule sets. That has the verdicts of the class before for the
+/// rule sets that pods leave, and those of the class after for all others. None if they have too many verdicts.
+fn joint_steps(before: &ClassMap<'_>, after: &ClassMap<'_>, room: PolicyRoom) -> Option<Vec<PolicyTables>> {
+    let (old, new) = (before.tables, after.tables);
     let addresses = old.classes.keys().chain(new.classes.keys());
-    let classes: BTreeMap<Addr, u64> = addresses
-        .map(|address| (*address, join(before.of_address(*address), after.of_address(*address))))
+    let addresses: BTreeMap<Addr, (u64, u64)> = addresses
+        .map(|&address| (address, (before.of_address(address), after.of_address(address))))
         .collect();
     let blocks = old.blocks.keys().chain(new.blocks.keys());
-    let blocks: BTreeMap<(Addr, u32), u64> =
-        blocks.map(|block| (*block, join(before.of_block(*block), after.of_block(*block)))).collect();
-    let from_old = copies(&old.verdicts, joints.iter().map(|((before, _), joint)| (*before, *joint)));
-    let from_new = copies(&new.verdicts, joints.iter().map(|((_, after), joint)| (*after, *joint)));
+    let blocks: BTreeMap<(Addr, u32), (u64, u64)> =
+        blocks.map(|&block| (block, (before.of_block(block), after.of_block(block)))).collect();
+    let pairs: BTreeSet<(u64, u64)> = addresses.values().chain(blocks.values()).copied().collect();
 
-    // A rule set that stays, but has other verdicts for a pod because of its new labels, gets another number meanwhile.
-    let (old_sets, new_sets) = (rule_sets(old), rule_sets(new));
-    let changes = |set: &&u64| !rows(&from_old, **set).eq(rows(&from_new, **set));
-    let changed: BTreeSet<u64> = old_sets.intersection(&new_sets).filter(changes).copied().collect();
-    let number = |set: u64| if changed.contains(&set) { (!set).max(rule_set::FIRST) } else { set };
+    let (left, new_sets) = (left_sets(old, new), rule_sets(new));
+    let staying: BTreeSet<u64> = &(&rule_sets(old) & &new_sets) - &left;
+    let (of_left, of_new) = (ByClass::new(old, &left), ByClass::new(new, &new_sets));
+    let (stayed, stays) = (ByClass::new(old, &staying), ByClass::new(new, &staying));
+    let size: usize = pairs.iter().map(|&(from, to)| of_left.of(from).len() + of_new.of(to).len()).sum();
+    // A rule set that some pods leave and others keep is counted twice.
+    if size > 2 * room.verdicts || addresses.len() > room.classes || blocks.len() > room.blocks {
+        return None;
+    }
+    // A joint class takes the number of one of its two if that is free, so that the larger number of verdicts need not be copied.
+    let (old_classes, new_classes): (BTreeSet<u64>, BTreeSet<u64>) = pairs.iter().copied().unzip();
+    let mut taken = BTreeSet::from([ANY_CLASS]);
+    let mut joint = |&(from, to): &(u64, u64)| {
+        let is_larger = 2 * (of_left.of(from).len() + stayed.of(from).len()) > of_new.of(to).len();
+        if from == to
+            || is_larger
+                && !new_classes.contains(&from)
+                && stayed.of(from) == stays.of(to)
+                && taken.insert(from)
+        {
+            from
+        } else if !old_classes.contains(&to) && taken.insert(to) {
+            to
+        } else {
+            (from ^ to.rotate_left(32)).wrapping_mul(0x9e37_79b9_7f4a_7c15).max(1)
+        }
+    };
+    let joints: BTreeMap<(u64, u64), u64> = pairs.iter().map(|pair| (*pair, joint(pair))).collect();
+    let copies = |verdicts: &ByClass, side: fn((u64, u64)) -> u64| {
+        let mut copies = verdicts.defaults().to_vec();
+        for (&pair, &class) in &joints {
+            let copy = |&((key, length), verdict): &Verdict| ((VerdictKey { class, ..key }, length), verdict);
+            copies.extend(verdicts.of(side(pair)).iter().map(copy));
+        }
+        copies
+    };
+    let with = |class: &dyn Fn(&(u64, u64)) -> u64, verdicts, pods| PolicyTables {
+        classes: addresses.iter().map(|(address, pair)| (*address, class(pair))).collect(),
+        blocks: blocks.iter().map(|(block, pair)| (*block, class(pair))).collect(),
+        verdicts,
+        pods,
+    };
+    let pods = new
+        .pods
+        .iter()
+        .map(|(pod, now)| (*pod, PodPolicies { flags: now.flags, ..*old.pods.get(pod).unwrap_or(&NEW_POD) }));
+    let verdicts = copies(&of_left, |pair| pair.0).into_iter().chain(copies(&stays, |pair| pair.1));
+    let first = with(&|pair| joints[pair], verdicts.collect(), pods.collect());
+    let moved =
+        with(&|pair| joints[pair], copies(&of_new, |pair| pair.1).into_iter().collect(), new.pods.clone());
+    let renumbered = renumbered(&first, &moved, &(&left & &new_sets));
+    let settled = with(&|pair| pair.1, new.verdicts.clone(), new.pods.clone());
+    let mut steps: Vec<PolicyTables> =
+        [first].into_iter().chain(renumbered).chain([moved, settled, new.clone()]).collect();
+    steps.dedup();
+    Some(steps)
+}
 
-    let mut verdicts = old.verdicts.clone();
-    verdicts.extend(from_old);
-    let pods = new.pods.iter().map(|(pod, now)| {
-        let before = old.pods.get(pod).unwrap_or(&NEW_POD);
-        (*pod, PodPolicies { flags: now.flags, ..*before })
-    });
-    let first =
-        PolicyTables { classes: classes.clone(), blocks: blocks.clone(), verdicts, pods: pods.collect() };
-
-    let verdicts =
-        new.verdicts.iter().chain(&from_new).map(|(&(key, length), &verdict)| {
-            ((VerdictKey { set: number(key.set), ..key }, length), verdict)
+/// A rule set that some pods leave and others keep may have other verdicts in the next tables, because peers have new labels. Returns
+/// these tables with other numbers for such sets, if there are any.
+fn renumbered(first: &PolicyTables, next: &PolicyTables, shared: &BTreeSet<u64>) -> Option<PolicyTables> {
+    let changes = |set: &&u64| {
+        let [before, after] = [first, next].map(|tables| {
+            let from = (VerdictKey { set: **set, ..VerdictKey::default() }, 0);
+            tables.verdicts.range(from..).take_while(|((key, _), _)| key.set == **set)
         });
-    let pods = new.pods.iter().map(|(pod, now)| {
+        !before.eq(after)
+    };
+    let changed: BTreeSet<u64> = shared.iter().filter(changes).copied().collect();
+    changed.first()?;
+    let number = |set: u64| if changed.contains(&set) { (!set).max(rule_set::FIRST) } else { set };
+    let verdicts = next
+        .verdicts
+        .iter()
+        .map(|(&(key, length), &verdict)| ((VerdictKey { set: number(key.set), ..key }, length), verdict));
+    let pods = next.pods.iter().map(|(pod, now)| {
         (*pod, PodPolicies { ingress: number(now.ingress), egress: number(now.egress), ..*now })
     });
-    let second = PolicyTables { classes, blocks, verdicts: verdicts.collect(), pods: pods.collect() };
-    [first, second]
-}
-
-/// The number of a joint class.
-fn joint(before: u64, after: u64) -> u64 {
-    if before == after {
-        return before;
-    }
-    (before ^ after.rotate_left(32)).wrapping_mul(0x9e37_79b9_7f4a_7c15).max(1)
-}
-
-/// The verdicts of classes, for the joint classes that stand for them.
-fn copies(verdicts: &Verdicts, joints: impl Iterator<Item = (u64, u64)>) -> Verdicts {
-    let mut joints_of: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
-    for (class, joint) in joints.filter(|(class, joint)| *class != ANY_CLASS && class != joint) {
-        joints_of.entry(class).or_default().push(joint);
-    }
-    let mut copies = Verdicts::new();
-    for (&(key, length), &verdict) in verdicts {
-        for &class in joints_of.get(&key.class).into_iter().flatten() {
-            copies.insert((VerdictKey { class, ..key }, length), verdict);
-        }
-    }
-    copies
-}
-
-/// The rule sets of all pods.
-fn rule_sets(tables: &PolicyTables) -> BTreeSet<u64> {
-    let sets = tables.pods.values().flat_map(|pod| [pod.ingress, pod.egress]);
-    sets.filter(|set| *set >= rule_set::FIRST).collect()
-}
-
-/// The verdicts of a rule set.
-fn rows(verdicts: &Verdicts, set: u64) -> impl Iterator<Item = (&(VerdictKey, u32), &u32)> {
-    let first = VerdictKey { set, ..VerdictKey::default() };
-    verdicts.range((first, 0)..).take_while(move |((key, _), _)| key.set == set)
+    let (classes, blocks) = (next.classes.clone(), next.blocks.clone());
+    Some(PolicyTables { classes, blocks, verdicts: verdicts.collect(), pods: pods.collect() })
 }

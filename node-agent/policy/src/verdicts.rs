@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use skep_object::domain;
 
+use crate::budget::Budget;
 use crate::digest::Id;
 use crate::peer::{Members, Namespaces, Peer, PodSelector, Scope};
 use crate::policy::{Policy, Rule};
@@ -99,12 +100,14 @@ impl Verdicts {
     ) -> Option<Refusal<'_>> {
         let applies = |policy: &&Policy| rules(policy).is_some() && self.selects(&policy.subject, pod);
         let policies: Vec<&Policy> = self.policies.iter().filter(applies).collect();
-        let set =
-            RuleSet::new(policies.iter().filter_map(|policy| Some((policy.tier, rules(policy)?))), None)?;
-        let peers: Vec<Id> =
-            set.peers.values().filter(|peer| self.is_member(peer, other)).map(|peer| peer.id).collect();
+        let mut budget = Budget::UNLIMITED;
+        let tiers = policies.iter().filter_map(|policy| Some((policy.tier, rules(policy)?)));
+        let set = RuleSet::new(tiers, None, &mut budget).ok()??;
+        let groups = set.peers.iter().filter(|(peer, _)| self.is_member(peer, other));
+        let groups: Vec<Id> = groups.map(|(_, group)| *group).collect();
         let ports: Vec<_> = connection.server.pod.iter().flat_map(|server| server.ports.iter()).collect();
-        let is_allowed = set.allowed(&peers, &ports).contains(connection.protocol, connection.port);
+        let allowed = set.allowed(&groups, &ports, &mut budget);
+        let is_allowed = allowed.is_ok_and(|allowed| allowed.contains(connection.protocol, connection.port));
         (!is_allowed).then(|| policies.iter().map(|policy| policy.name.as_str()).collect())
     }
 
@@ -126,6 +129,7 @@ impl Verdicts {
                 block.contains(party.address.into())
                     && !except.iter().any(|block| block.contains(party.address.into()))
             }
+            Members::Any(parts) => parts.iter().any(|part| self.is_member(part, party)),
             Members::Domain(pattern) => {
                 party.domain.is_some_and(|name| domain::patterns_of(name).any(|other| other == **pattern))
             }

@@ -74,6 +74,7 @@ fn decide(cluster: &Cluster, pod: &LocalPod, connection: &PodConnection) -> Deci
         addresses: peer.map(|peer| (connection.peer, peer.clone())).into_iter().collect(),
         local: vec![pod.clone()],
         dns: cluster.dns.clone(),
+        pod_ranges: cluster.pod_ranges.clone(),
         domains: domains.map(|(name, _)| (name.clone(), vec![connection.peer])).collect(),
         ..Cluster::default()
     };

@@ -1,9 +1,13 @@
 //! The addresses that pods got for DNS names in their network policies, and until when they may connect to them. Pure: no clock or I/O.
 
+use skep_object::domain;
 use skep_observe::ResolvedDomain;
+use skep_policy::{Origin, Refused};
+use std::cmp::Reverse;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// How long an address stays allowed when its record has expired: clients connect a little later, and some ask less often.
@@ -12,8 +16,12 @@ const GRACE: Duration = Duration::from_secs(60);
 const MAX_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 /// Maximum number of addresses of a name. Those that expire first make room.
 const MAX_PER_NAME: usize = 500;
-/// The same for all names together.
+/// Maximum number of addresses of all names together. Those of the namespace that has most make room.
 const MAX_ADDRESSES: usize = 16_384;
+/// How many more make room then, so that not every lookup has to search for them.
+const SPARE: usize = 128;
+/// How long a policy is reported after it has lost addresses.
+const REPORTED_FOR: Duration = Duration::from_secs(600);
 
 /// The lowest address in the order of [`IpAddr`].
 const FIRST: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
@@ -29,6 +37,10 @@ pub(super) type SavedDomains = Vec<(Box<str>, IpAddr, u64)>;
 pub(super) struct DomainAddresses {
     /// Until when each address is allowed.
     allowed: BTreeMap<Key, Duration>,
+    /// The policies with each pattern.
+    pub(super) owners: BTreeMap<Box<str>, BTreeSet<Arc<Origin>>>,
+    /// Policies that have lost addresses to make room, and until when they are reported.
+    displaced: BTreeMap<Arc<Origin>, Duration>,
     /// Number of changes, also of times.
     pub(super) changes: u64,
     /// This number when the last address was added.
@@ -88,25 +100,74 @@ impl DomainAddresses {
         while self.of_name(&resolved.name).count() > MAX_PER_NAME {
             self.remove(first_to_expire(self.of_name(&resolved.name)));
         }
-        while self.allowed.len() > MAX_ADDRESSES {
-            self.remove(first_to_expire(self.allowed.iter()));
+        if self.allowed.len() > MAX_ADDRESSES {
+            self.make_room(now);
         }
+    }
+
+    /// Removes addresses of the namespaces that have most, those that expire first. ClusterNetworkPolicies count as one namespace. A name
+    /// that several namespaces allow counts for each, and stays as long as it would for the one that has fewest.
+    fn make_room(&mut self, now: Duration) {
+        let policies = |name: &str| {
+            let patterns = domain::patterns_of(name);
+            patterns.filter_map(|pattern| self.owners.get(pattern.as_str())).flatten().collect::<Vec<_>>()
+        };
+        let mut by_namespaces: BTreeMap<BTreeSet<&str>, Vec<(Duration, &Key)>> = BTreeMap::new();
+        let all: Vec<(Duration, &Key)> = self.allowed.iter().map(|(key, until)| (*until, key)).collect();
+        for same_name in all.chunk_by(|(_, a), (_, b)| a.0 == b.0) {
+            let namespaces = policies(&same_name[0].1.0).into_iter().map(|policy| &*policy.namespace);
+            by_namespaces.entry(namespaces.collect()).or_default().extend(same_name);
+        }
+        let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
+        for (namespaces, addresses) in &by_namespaces {
+            namespaces.iter().for_each(|namespace| *counts.entry(namespace).or_default() += addresses.len());
+        }
+        let mut ranked = Vec::new();
+        for (namespaces, addresses) in &by_namespaces {
+            // Names that no policy has any more go first.
+            let count = namespaces.iter().map(|namespace| counts[namespace]).min().unwrap_or(usize::MAX);
+            ranked.extend(addresses.iter().map(|&(until, key)| (Reverse(count), until, key)));
+        }
+        let excess = ranked.len() - (MAX_ADDRESSES - SPARE);
+        let (removed, ..) = ranked.select_nth_unstable(excess);
+        let valid = removed.iter().filter(|(_, until, _)| *until > now);
+        let losers = valid.flat_map(|(.., (name, _))| policies(name));
+        self.displaced.extend(losers.map(|policy| (policy.clone(), now + REPORTED_FOR)));
+        let removed: Vec<Key> = removed.iter().map(|(.., key)| Key::clone(key)).collect();
+        removed.iter().for_each(|key| _ = self.allowed.remove(key));
+    }
+
+    /// The policies that have lately lost addresses to make room.
+    pub(super) fn displaced(&self) -> Vec<Refused> {
+        let refused = |policy: &Arc<Origin>| {
+            let owner = match &*policy.namespace {
+                "" => "ClusterNetworkPolicies need more than their".to_owned(),
+                namespace => format!("the namespace {namespace} needs more than its"),
+            };
+            let message = format!(
+                "{policy}: addresses of its DNS names stop being allowed early on this node, because {owner} share of the \
+                 {MAX_ADDRESSES} addresses of such names. Use fewer names or narrower patterns, or allow address ranges"
+            );
+            Refused { policy: policy.clone(), message }
+        };
+        self.displaced.keys().map(refused).collect()
     }
 
     fn remove(&mut self, key: Option<Key>) {
         key.and_then(|key| self.allowed.remove(&key));
     }
 
-    /// Whether the time of any address is over.
+    /// Whether the time of any address or report is over.
     pub(super) fn has_expired(&self, now: Duration) -> bool {
-        self.allowed.values().any(|until| *until <= now)
+        self.allowed.values().chain(self.displaced.values()).any(|until| *until <= now)
     }
 
     /// Removes addresses whose time is over, except those to which pods are connected.
     pub(super) fn remove_expired(&mut self, now: Duration, connected: &BTreeSet<IpAddr>) {
-        let before = self.allowed.len();
+        let before = self.allowed.len() + self.displaced.len();
+        self.displaced.retain(|_, until| *until > now);
         self.allowed.retain(|(_, address), until| *until > now || connected.contains(address));
-        self.changes += u64::from(self.allowed.len() != before);
+        self.changes += u64::from(self.allowed.len() + self.displaced.len() != before);
     }
 }
 
@@ -179,7 +240,33 @@ mod tests {
         for number in 0..MAX_ADDRESSES as u32 {
             domains.add(&resolved(&format!("n{number}.example"), [number], 3600), SECOND);
         }
-        assert_eq!(domains.allowed.len(), MAX_ADDRESSES);
+        assert_eq!(domains.allowed.len(), MAX_ADDRESSES + 1 + MAX_PER_NAME - 4 * (SPARE + 1));
         assert_eq!(domains.of_name("old.example").count() + domains.of_name("a.example").count(), 0);
+    }
+
+    #[test]
+    fn the_namespace_with_most_addresses_makes_room_and_is_named() {
+        let policy = |namespace: &str| {
+            let (name, uid, api_version) = ("names".into(), "u".into(), "networking.k8s.io/v1".into());
+            Arc::new(Origin { namespace: namespace.into(), name, uid, kind: "NetworkPolicy", api_version })
+        };
+        let mut domains = DomainAddresses::default();
+        // The large namespace also allows the name of the small one.
+        for (pattern, namespace) in [("api.example", "shop"), ("*.example", "crawler")] {
+            domains.owners.insert(pattern.into(), BTreeSet::from([policy(namespace)]));
+        }
+        domains.add(&resolved("api.example", 0..10, 0), SECOND);
+        for number in 0..200 {
+            domains.add(&resolved(&format!("n{number}.example"), (number * 100..).take(100), 3600), SECOND);
+            assert!(domains.allowed.len() <= MAX_ADDRESSES);
+        }
+        assert_eq!(domains.of_name("api.example").count(), 10, "although they expire first");
+        assert!(domains.allowed.len() >= MAX_ADDRESSES - SPARE, "one namespace may use nearly all");
+        let [Refused { message, .. }] = &domains.displaced()[..] else { panic!("{:?}", domains.displaced()) };
+        assert!(
+            message.starts_with("NetworkPolicy crawler/names: ") && message.contains("namespace crawler")
+        );
+        domains.remove_expired(SECOND + REPORTED_FOR, &BTreeSet::new());
+        assert_eq!(domains.displaced(), []);
     }
 }

@@ -7,10 +7,11 @@ use crate::status::{AgentStatus, Subject};
 use futures::FutureExt as _;
 use jiff::Timestamp;
 use parking_lot::Mutex;
-use skep_dataplane::{AttachedPod, Dataplane, Error, PodAttachment, PolicyTables, Result};
+use skep_client::Reference;
+use skep_dataplane::{AttachedPod, Dataplane, Error, PodAttachment, PolicyRoom, PolicyTables, Result};
 use skep_observe::{DomainWatch, PolicyReport};
-use skep_policy::{Compiler, LocalPod};
-use std::collections::BTreeSet;
+use skep_policy::{Compiler, LocalPod, Origin, Refused};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -19,6 +20,8 @@ use std::time::{Duration, Instant};
 const RETRY: Duration = Duration::from_secs(1);
 /// Delay if the tables do not fit into the maps, which only other policies or pods change.
 const RETRY_FULL: Duration = Duration::from_secs(10);
+/// Interval at which the Event of a policy without room is repeated, because Events expire.
+const REMINDER: Duration = Duration::from_secs(1800);
 /// The pause after an update, as a multiple of its duration: constant changes take a tenth of a processor, urgent ones half a
 /// processor.
 const PAUSE: u32 = 9;
@@ -30,6 +33,8 @@ pub(super) trait PolicyWriter: Send + Sync + 'static {
     fn list_attached(&self) -> Result<Vec<AttachedPod>>;
     /// See [`Dataplane::policy_tables`].
     fn policy_tables(&self) -> PolicyTables;
+    /// See [`Dataplane::policy_room`].
+    fn policy_room(&self) -> PolicyRoom;
     /// See [`Dataplane::sync_policies`].
     fn sync_policies(&self, tables: &PolicyTables, active: bool) -> Result<skep_dataplane::PolicyReport>;
     /// See [`Dataplane::connected_peers`].
@@ -43,6 +48,10 @@ impl PolicyWriter for Dataplane {
 
     fn policy_tables(&self) -> PolicyTables {
         Dataplane::policy_tables(self)
+    }
+
+    fn policy_room(&self) -> PolicyRoom {
+        Dataplane::policy_room(self)
     }
 
     fn sync_policies(&self, tables: &PolicyTables, active: bool) -> Result<skep_dataplane::PolicyReport> {
@@ -76,6 +85,7 @@ struct Outcome {
     isolated: usize,
     writes: usize,
     problems: Vec<String>,
+    refused: Vec<Refused>,
     /// Why the tables are not complete in the dataplane.
     too_large: Option<Error>,
 }
@@ -96,7 +106,7 @@ struct Enforcer {
 
 impl Enforcer {
     fn new(dataplane: Arc<dyn PolicyWriter>, domain_file: DomainFile) -> Self {
-        let compiler = Compiler::new(dataplane.policy_tables());
+        let compiler = Compiler::new(dataplane.policy_room());
         Self {
             dataplane,
             compiler,
@@ -145,6 +155,9 @@ impl Enforcer {
         }
         let policies = cluster.policies.len() + cluster.cluster_policies.len();
         let is_active = policies > 0;
+        if self.written.is_none() {
+            self.compiler.resume(self.dataplane.policy_tables());
+        }
         let mut update = self.compiler.update(&cluster);
         update.problems.extend(failure);
         let written = Some((is_active, interface_changes));
@@ -155,8 +168,11 @@ impl Enforcer {
         self.written = None;
         let (mut result, mut writes) = (Ok(()), 0);
         for tables in steps {
-            // A step may need more room than the next one, so only the last result counts.
             result = self.dataplane.sync_policies(&tables, is_active).map(|report| writes += report.writes);
+            if result.is_err() {
+                // The next attempt goes on from what the maps have.
+                break;
+            }
         }
         let too_large = match result {
             Ok(()) => {
@@ -176,15 +192,31 @@ impl Enforcer {
         };
         let unknown = cluster.local.iter().filter(|pod| is_active && !is_known(pod));
         let unknown = unknown.map(|pod| pod.ifindex).collect();
+        let watch = domain_watch(&update.domains, &self.interfaces);
+        let domains = &mut state.lock().domains;
+        domains.owners = update.domains.patterns;
+        update.refused.extend(domains.displaced());
         Ok(Some(Outcome {
             enforced: Enforced { interface_changes, unknown, domain_changes, failure: None },
-            watch: domain_watch(update.domains, &self.interfaces),
+            watch,
             policies,
             isolated: if is_active { update.isolated } else { 0 },
             writes,
             problems: update.problems,
+            refused: update.refused,
             too_large,
         }))
+    }
+}
+
+fn reference(policy: &Origin) -> Reference {
+    Reference {
+        api_version: policy.api_version.to_string(),
+        kind: policy.kind.to_owned(),
+        namespace: policy.namespace.to_string(),
+        name: policy.name.to_string(),
+        uid: policy.uid.to_string(),
+        ..Reference::default()
     }
 }
 
@@ -198,6 +230,7 @@ impl Shared {
     ) {
         let mut enforcer = Enforcer::new(dataplane.clone(), domain_file.clone());
         let (mut found, mut reported) = (Vec::new(), Vec::new());
+        let mut announced = BTreeMap::new();
         let (mut retry, mut last_change) = (None, None);
         loop {
             match retry.take() {
@@ -239,7 +272,10 @@ impl Shared {
                         last_change: last_change.clone(),
                     };
                     status.policies_synced(report, took);
-                    found = outcome.problems;
+                    self.announce(&outcome.refused, &mut announced);
+                    retry = (!outcome.refused.is_empty()).then_some(REMINDER);
+                    found = outcome.refused.into_iter().map(|refused| refused.message).collect();
+                    found.extend(outcome.problems);
                     if let Some(error) = outcome.too_large {
                         found.push(error.to_string());
                         retry = Some(RETRY_FULL);
@@ -261,6 +297,18 @@ impl Shared {
             status.set_problems(Subject::Policies, problems.clone());
             reported = problems;
             self.pause_after(took).await;
+        }
+    }
+
+    /// Records an Event for each policy without room. `announced` has the time of the last one with each message.
+    fn announce(&self, refused: &[Refused], announced: &mut BTreeMap<String, Instant>) {
+        let before = std::mem::take(announced);
+        for Refused { policy, message } in refused {
+            let last = before.get(message).copied().filter(|at| at.elapsed() < REMINDER);
+            if let Some(events) = self.events.as_ref().filter(|_| last.is_none()) {
+                events.warning(&reference(policy), "PolicyTooLarge", message.clone());
+            }
+            announced.insert(message.clone(), last.unwrap_or_else(Instant::now));
         }
     }
 

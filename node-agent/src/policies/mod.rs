@@ -30,7 +30,8 @@ use crate::tasks;
 use enforce::{Enforced, PolicyWriter};
 use parking_lot::Mutex;
 use resolve::DomainFile;
-use skep_client::{Client, Collection, CollectionUpdate, Informer};
+use skep_base::cidr::IpNet;
+use skep_client::{Client, Collection, CollectionUpdate, Informer, Recorder};
 use skep_dataplane::PolicyTables;
 use skep_observe::{DomainWatch, PolicyReport};
 use state::{Needs, Source, State};
@@ -57,6 +58,8 @@ struct Shared {
     needs: watch::Sender<Needs>,
     watched: watch::Sender<DomainWatch>,
     enforced: watch::Sender<Enforced>,
+    /// For Events of policies for which the node has no room.
+    events: Option<Recorder>,
 }
 
 impl Default for Shared {
@@ -69,16 +72,19 @@ impl Default for Shared {
             needs: watch::channel(Needs::default()).0,
             watched: watch::channel(DomainWatch::default()).0,
             enforced: watch::channel(Enforced::default()).0,
+            events: None,
         }
     }
 }
 
 impl Policies {
-    /// Without any policy yet. `any_source` says where pods may ask to send from any address.
-    pub(crate) fn new(any_source: AnySource) -> Self {
-        let policies = Self::default();
-        policies.0.state.lock().any_source = any_source;
-        policies
+    /// Without any policy yet. `any_source` says where pods may ask to send from any address, and `pods` are the cluster's pod CIDRs.
+    pub(crate) fn new(any_source: AnySource, pods: &[IpNet], events: Recorder) -> Self {
+        let mut shared = Shared { events: Some(events), ..Shared::default() };
+        let state = shared.state.get_mut();
+        state.any_source = any_source;
+        state.pod_ranges = pods.iter().map(|range| (range.addr(), range.prefix_len())).collect();
+        Self(Arc::new(shared))
     }
 
     /// Spawns the tasks that keep the dataplane up to date. `node` are the addresses of this node.

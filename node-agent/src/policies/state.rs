@@ -93,7 +93,7 @@ pub(super) struct Interface {
 }
 
 /// What the DNS server has to know of these rules. Pods that are not known may have such rules, too.
-pub(super) fn domain_watch(rules: DomainRules, interfaces: &[Interface]) -> DomainWatch {
+pub(super) fn domain_watch(rules: &DomainRules, interfaces: &[Interface]) -> DomainWatch {
     if rules.patterns.is_empty() {
         return DomainWatch::default();
     }
@@ -101,7 +101,7 @@ pub(super) fn domain_watch(rules: DomainRules, interfaces: &[Interface]) -> Doma
         interface.pod.pod.is_some() && !rules.pods.contains(&interface.attachment.ifindex)
     };
     let exempt = interfaces.iter().filter(has_none).flat_map(|interface| &interface.attachment.addresses);
-    DomainWatch { exempt: exempt.copied().collect(), patterns: rules.patterns }
+    DomainWatch { exempt: exempt.copied().collect(), patterns: rules.patterns.keys().cloned().collect() }
 }
 
 #[derive(Default)]
@@ -124,6 +124,8 @@ pub(super) struct State {
     failures: BTreeMap<Source, Status>,
     /// Where pods may ask to send from any address.
     pub(super) any_source: AnySource,
+    /// See [`Cluster::pod_ranges`].
+    pub(super) pod_ranges: Vec<(IpAddr, u8)>,
     /// How often an interface was attached or detached.
     pub(super) interface_changes: u64,
     /// Whether there are no policies, and the dataplane allows everything.
@@ -340,6 +342,7 @@ impl State {
             addresses,
             local: interfaces.iter().map(|interface| interface.pod.clone()).collect(),
             dns,
+            pod_ranges: self.pod_ranges.clone(),
             domains: self.domains.by_name(),
         }
     }

@@ -212,6 +212,12 @@ impl Dataplane {
         inner.policies.sync(&mut inner.maps, tables, active)
     }
 
+    /// How large the tables of [`Dataplane::sync_policies`] may be.
+    #[must_use]
+    pub fn policy_room(&self) -> crate::PolicyRoom {
+        self.inner.lock().policies.room()
+    }
+
     /// The tables that [`Dataplane::sync_policies`] would replace, also those of an earlier agent; empty ones if none are
     /// enforced.
     #[must_use]

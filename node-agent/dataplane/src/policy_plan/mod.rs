@@ -39,12 +39,18 @@ pub(crate) enum Write {
 impl PolicyTables {
     /// Updates these tables to `desired` write by write, as [`crate::Dataplane::sync_policies`] updates the maps, and
     /// calls `check` after each write. For tests of the code that computes tables.
-    pub fn update_stepwise(&mut self, desired: &Self, mut check: impl FnMut(&Self)) {
-        let plan = plan(self, desired, &desired.pods, Sizes::LIMITS);
+    pub fn update_stepwise(&mut self, desired: &Self, room: Sizes, mut check: impl FnMut(&Self)) {
+        let plan = plan(self, desired, &desired.pods, room);
         for write in plan.first.iter().chain(&plan.last) {
             self.apply(write);
             check(self);
         }
+    }
+
+    /// Whether maps with this room can be updated from these tables to `desired` without closing pods.
+    #[must_use]
+    pub fn has_room_for(&self, desired: &Self, room: Sizes) -> bool {
+        has_room_for_both(self, desired, room) || class_by_class(self, desired, &desired.pods, room).is_some()
     }
 
     /// Applies the write to this copy of the maps.
@@ -62,12 +68,21 @@ impl PolicyTables {
     }
 }
 
-/// How many entries the maps have room for.
+/// How many entries the maps of network policies have room for.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Sizes {
-    pub(crate) classes: usize,
-    pub(crate) blocks: usize,
-    pub(crate) verdicts: usize,
+pub struct Sizes {
+    /// For [`PolicyTables::classes`].
+    pub classes: usize,
+    /// For [`PolicyTables::blocks`].
+    pub blocks: usize,
+    /// For [`PolicyTables::verdicts`].
+    pub verdicts: usize,
+}
+
+impl Default for Sizes {
+    fn default() -> Self {
+        Self::LIMITS
+    }
 }
 
 impl Sizes {
@@ -108,21 +123,77 @@ pub(crate) fn plan(
     pods: &BTreeMap<u32, PodPolicies>,
     sizes: Sizes,
 ) -> Plan {
-    let mut removals = removals(current, desired);
     let mut plan = Plan::default();
     let mut rule_sets = current.pods.clone();
-    if !has_room_for_both(current, desired, sizes) {
-        // Old entries must go first. Until the new ones are complete, isolated pods accept and open no connections;
-        // existing ones continue, since they are not checked again before the epoch is raised.
+    if has_room_for_both(current, desired, sizes) {
+        plan = Plan { first: inserts(current, desired), last: removals(current, desired) };
+    } else if let Some(writes) = class_by_class(current, desired, pods, sizes) {
+        plan.first = writes;
+    } else {
+        // `skep-policy` divides its updates so that this is not needed. Old entries must go first. Until the new ones are
+        // complete, isolated pods accept and open no connections; existing ones continue, since they are not checked again
+        // before the epoch is raised.
         rule_sets.values_mut().for_each(close);
         plan.first.extend(changed(&current.pods, &rule_sets).map(put_pod));
-        plan.first.append(&mut removals);
+        plan.first.extend(removals(current, desired));
+        plan.first.extend(inserts(current, desired));
     }
-    plan.first.extend(inserts(current, desired));
     plan.first.extend(changed(&rule_sets, pods).map(put_pod));
-    plan.last = removals;
     plan.last.extend(gone(&rule_sets, pods).map(Write::DeletePod));
     plan
+}
+
+/// The writes of an update that only moves addresses and ranges to other classes, one class after the other. The verdicts of a class are
+/// removed when its last member has left, so the map needs little spare room. None if more changes, or if even that room is missing.
+fn class_by_class(
+    current: &PolicyTables,
+    desired: &PolicyTables,
+    pods: &BTreeMap<u32, PodPolicies>,
+    sizes: Sizes,
+) -> Option<Vec<Write>> {
+    let keeps_rules =
+        |(pod, now)| current.pods.get(pod).is_none_or(|before| [now, &CLOSED].contains(&before));
+    let has_same_keys =
+        current.classes.keys().eq(desired.classes.keys()) && current.blocks.keys().eq(desired.blocks.keys());
+    if !has_same_keys || !pods.iter().all(keeps_rules) {
+        return None;
+    }
+    // For each class its new verdicts, and then its new members with the class that they leave.
+    let mut arrivals: BTreeMap<u64, Vec<(Write, Option<u64>)>> = BTreeMap::new();
+    for write in inserts(current, desired) {
+        let (class, left) = match write {
+            Write::PutVerdict(key, ..) => (key.class, None),
+            Write::PutClass(addr, class) => (class, current.classes.get(&addr)),
+            Write::PutBlock(addr, prefix, class) => (class, current.blocks.get(&(addr, prefix))),
+            _ => return None,
+        };
+        arrivals.entry(class).or_default().push((write, left.copied()));
+    }
+    let mut obsolete: BTreeMap<u64, Vec<Write>> = BTreeMap::new();
+    for (key, prefix) in gone(&current.verdicts, &desired.verdicts) {
+        obsolete.entry(key.class).or_default().push(Write::DeleteVerdict(key, prefix));
+    }
+    // Addresses without an entry stay in the class of all addresses.
+    let mut members = BTreeMap::from([(ANY_CLASS, 1_usize)]);
+    for class in current.classes.values().chain(current.blocks.values()) {
+        *members.entry(*class).or_default() += 1;
+    }
+    let (mut writes, mut size) = (Vec::new(), current.verdicts.len());
+    for (write, left) in arrivals.into_values().flatten() {
+        writes.push(write);
+        size += usize::from(left.is_none());
+        if size > sizes.verdicts {
+            return None;
+        }
+        let Some(left) = left else { continue };
+        if *members.entry(left).and_modify(|count| *count -= 1).or_default() == 0 {
+            let removals = obsolete.remove(&left).unwrap_or_default();
+            size -= removals.len();
+            writes.extend(removals);
+        }
+    }
+    writes.extend(obsolete.into_values().flatten());
+    Some(writes)
 }
 
 fn put_pod((ifindex, policies): (u32, PodPolicies)) -> Write {
@@ -166,13 +237,20 @@ fn changed<K: Ord + Copy, V: PartialEq + Copy>(
     from: &BTreeMap<K, V>,
     to: &BTreeMap<K, V>,
 ) -> impl Iterator<Item = (K, V)> {
-    let entries = to.iter().rev().map(|(key, value)| (*key, *value));
-    entries.filter(move |(key, value)| from.get(key) != Some(value))
+    let mut known = from.iter().rev().peekable();
+    to.iter().rev().map(|(key, value)| (*key, *value)).filter(move |(key, value)| {
+        while known.next_if(|(other, _)| *other > key).is_some() {}
+        known.next_if(|(other, _)| *other == key).is_none_or(|(_, before)| before != value)
+    })
 }
 
 /// Keys of `from` that `to` lacks, in ascending order: a prefix comes before the longer ones that it contains.
 fn gone<K: Ord + Copy, V>(from: &BTreeMap<K, V>, to: &BTreeMap<K, V>) -> impl Iterator<Item = K> {
-    from.keys().copied().filter(move |key| !to.contains_key(key))
+    let mut kept = to.keys().peekable();
+    from.keys().copied().filter(move |key| {
+        while kept.next_if(|other| *other < key).is_some() {}
+        kept.next_if_eq(&key).is_none()
+    })
 }
 
 /// Whether the maps can hold old and new entries at the same time.

@@ -15,17 +15,16 @@ use crate::traffic::{ALL_PORTS, Traffic};
 pub(crate) fn cluster_network_policy(object: &Object) -> Policy {
     let tree = object.value();
     let spec = &tree["spec"];
-    let name = format!("ClusterNetworkPolicy {}", object.meta().key());
     let tier = match spec["tier"].as_str() {
         Some("Admin") => Tier::Admin,
         Some("Baseline") => Tier::Baseline,
         _ => {
-            let mut policy = Policy::new(Tier::Baseline, name);
+            let mut policy = Policy::new(Tier::Baseline, object, &tree);
             policy.report("it is not enforced, because spec.tier is neither Admin nor Baseline");
             return policy;
         }
     };
-    let mut policy = Policy::new(tier, name);
+    let mut policy = Policy::new(tier, object, &tree);
     match read_pods(&spec["subject"]) {
         Ok(subject) => policy.subject = subject,
         Err(why) => {
@@ -90,7 +89,7 @@ fn read_rule(rule: &Value, side: &str, ignored: &mut Vec<String>) -> Result<Rule
             return Err("`domainNames` is only possible in rules that accept; use `networks`".to_owned());
         }
     }
-    Ok(Rule { action, peers: Some(peers), ports: read_protocols(&rule["protocols"])? })
+    Ok(Rule::new(action, Some(peers), read_protocols(&rule["protocols"])?))
 }
 
 fn read_peers(peer: &Value) -> Result<Vec<Arc<Peer>>, String> {

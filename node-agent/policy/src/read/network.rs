@@ -18,7 +18,7 @@ const DOMAINS: &str = "skep.dev/egress-domains";
 pub(crate) fn network_policy(object: &Object) -> Policy {
     let (tree, meta) = (object.value(), object.meta());
     let spec = &tree["spec"];
-    let mut policy = Policy::new(Tier::Network, format!("NetworkPolicy {}", meta.key()));
+    let mut policy = Policy::new(Tier::Network, object, &tree);
     policy.subject.scope = Scope::Named(meta.namespace.clone());
     let pods = selector(&spec["podSelector"]);
     let types: Vec<&str> = items(&spec["policyTypes"]).iter().filter_map(Value::as_str).collect();
@@ -82,7 +82,7 @@ fn read_domain(entry: &str) -> Result<Rule, String> {
             (name, PROTOCOLS.into_iter().map(of_protocol).collect())
         }
     };
-    Ok(Rule { action: Action::Accept, peers: Some(vec![domain_peer(name)?]), ports })
+    Ok(Rule::new(Action::Accept, Some(vec![domain_peer(name)?]), ports))
 }
 
 fn read_rule(policy: &mut Policy, rule: &Value, at: &str, side: &str, namespace: &str) -> Rule {
@@ -94,7 +94,7 @@ fn read_rule(policy: &mut Policy, rule: &Value, at: &str, side: &str, namespace:
         [] => Ports::all(),
         ports => readable(policy, ports, &format!("{at}.ports"), read_ports).into_iter().collect(),
     };
-    Rule { action: Action::Accept, peers: (!all_peers).then_some(peers), ports }
+    Rule::new(Action::Accept, (!all_peers).then_some(peers), ports)
 }
 
 /// The entries of a list that can be read; the others are reported.

@@ -9,7 +9,7 @@ use skep_abi::policy::{pod_flags, rule_set};
 use skep_abi::proto::{ICMP, SCTP, TCP, UDP};
 
 use super::{Network, labels, port};
-use crate::{Compiler, LocalPod, Pod, Server};
+use crate::{LocalPod, Pod, Server};
 
 /// A network with a policy in namespace `x`.
 fn with(pods: &[&str], spec: Value) -> Network {
@@ -192,6 +192,7 @@ fn dns_server_of_the_node_is_a_pod_on_port_53() {
         let mut network = Network::new(&["x/a"]);
         network.cluster.namespaces.insert("kube-system".into(), labels(&[("name", "kube-system")]));
         network.cluster.dns = vec![Server { address: node.parse().unwrap(), port: 10053 }];
+        network.cluster.pod_ranges = vec![([10, 244, 0, 0].into(), 16), ("fd00::".parse().unwrap(), 64)];
         network.apply(&[("x", json!({"policyTypes": ["Egress"], "egress": egress}))]);
         let reaches = |proto, port| network.reaches("x/a", node, proto, port);
         assert!(!network.reaches("x/a", "192.0.2.11", UDP, 10053), "another node");
@@ -207,6 +208,19 @@ fn dns_server_of_the_node_is_a_pod_on_port_53() {
     assert_eq!(reaches(json!([{"to": [{"ipBlock": {"cidr": "192.0.2.10/32"}}]}])), (true, true, true));
     assert_eq!(reaches(json!([{"to": [{"podSelector": {}}]}])), (false, false, false));
     assert_eq!(reaches(json!([])), (false, false, false));
+    let block = |cidr: &str, except: &[&str]| {
+        reaches(json!([{"to": [{"ipBlock": {"cidr": cidr, "except": except}}]}]))
+    };
+    assert_eq!(block("10.244.0.0/16", &[]), (true, true, false), "a pod would have an address in it");
+    assert_eq!(block("10.0.0.0/8", &["10.1.0.0/16"]), (true, true, false));
+    assert_eq!(block("192.0.2.10/32", &[]), (true, true, true), "the node's address counts, too");
+    for (cidr, except) in [("10.244.0.0/24", &[][..]), ("10.0.0.0/8", &["10.244.1.0/24"]), ("fd00::/64", &[])]
+    {
+        assert_eq!(block(cidr, except), (false, false, false), "{cidr}");
+    }
+    let pods = json!([{"ipBlock": {"cidr": "10.244.0.0/16"}}]);
+    assert_eq!(reaches(json!([{"to": pods, "ports": udp}])), (true, false, false));
+    assert_eq!(reaches(json!([{"to": pods, "ports": [{"port": 10053}]}])), (false, false, false));
 }
 
 #[test]
@@ -230,10 +244,10 @@ fn a_restarted_agent_changes_what_it_finds_in_steps() {
     };
     let mut network = Network::new(&["x/a", "x/b", "x/c"]);
     network.apply(&[from(&["b"])]);
-    network.compiler = Compiler::new(network.tables.clone());
+    network.restart();
     assert_eq!(network.update().steps, []);
     // The policy changes while no agent runs. The pod `b` is in another class then, but allowed before and after.
-    network.compiler = Compiler::new(network.tables.clone());
+    network.restart();
     let update = network.apply(&[from(&["b", "c"])]);
     assert!(update.steps.len() > 1 && network.connects("x/b", "x/a", TCP, 80));
     assert!(network.connects("x/c", "x/a", TCP, 80) && !network.connects("x/a", "x/b", TCP, 80));

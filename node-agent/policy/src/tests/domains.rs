@@ -9,7 +9,7 @@ use skep_abi::proto::{ICMP, TCP, UDP};
 use skep_object::Object;
 
 use super::{Network, cluster_policy};
-use crate::{Compiler, Update};
+use crate::Update;
 
 const API: &str = "192.0.2.1";
 const WEB: &str = "192.0.2.2";
@@ -61,7 +61,7 @@ fn names_in_the_annotation_are_allowed_beside_the_rules() {
 fn what_to_find_out_is_told_with_the_pods_that_need_it() {
     let mut network = network();
     let domains = annotate(&mut network, "api.example.com,*.example.com", egress()).domains;
-    let patterns: Vec<&str> = domains.patterns.iter().map(|pattern| &**pattern).collect();
+    let patterns: Vec<&str> = domains.patterns.keys().map(|pattern| &**pattern).collect();
     assert_eq!(patterns, ["*.example.com", "api.example.com"]);
     assert_eq!(domains.pods, BTreeSet::from([1]));
     let domains = annotate(&mut network, "", egress()).domains;
@@ -79,7 +79,7 @@ fn a_new_address_changes_nothing_for_others() {
     assert!(network.reaches("x/a", "192.0.2.3", TCP, 80));
     assert_eq!(network.tables.verdicts, before.verdicts, "it belongs to a known class");
     assert_eq!(network.tables.pods, before.pods);
-    network.compiler = Compiler::new(network.tables.clone());
+    network.restart();
     assert_eq!(network.update().steps, [], "after a restart with the same addresses");
     network.cluster.domains.remove("new.example.com");
     network.update();

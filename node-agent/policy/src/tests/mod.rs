@@ -3,6 +3,7 @@
 mod api;
 mod cluster_policies;
 mod domains;
+mod limits;
 mod model;
 mod netpol;
 mod random;
@@ -170,6 +171,12 @@ impl Network {
         let connections = self.connections(TCP, 80);
         replay::replay(&mut self.tables, &update.steps, &connections);
         update
+    }
+
+    /// Replaces the compiler, as a restart of the agent does.
+    fn restart(&mut self) {
+        self.compiler = Compiler::default();
+        self.compiler.resume(self.tables.clone());
     }
 
     /// Connections of all pods with all addresses of pods.

@@ -22,6 +22,8 @@ pub(super) struct Model<'a> {
 struct Traffic<'a> {
     cluster: &'a Cluster,
     address: IpAddr,
+    /// The pod CIDR in which a DNS server is taken to be.
+    range: Option<(IpAddr, u8)>,
     /// The pod with this address.
     peer: Option<&'a Pod>,
     server: &'a [NamedPort],
@@ -41,6 +43,14 @@ impl<'a> Model<'a> {
 
     /// Whether the policies allow a connection.
     pub(super) fn allows(&self, connection: &Connection) -> bool {
+        let ranges =
+            self.cluster.pod_ranges.iter().filter(|(base, _)| base.is_ipv4() == connection.peer.is_ipv4());
+        self.allows_in(connection, None)
+            || ranges.into_iter().any(|range| self.allows_in(connection, Some(*range)))
+    }
+
+    /// The same if a DNS server also has all addresses of this range.
+    fn allows_in(&self, connection: &Connection, mut range: Option<(IpAddr, u8)>) -> bool {
         let Connection { peer: address, proto, mut port, direction, .. } = *connection;
         let local = self.cluster.local.iter().find(|local| local.ifindex == connection.pod).unwrap();
         let Some(pod) = local.pod.as_deref() else { return false };
@@ -53,10 +63,12 @@ impl<'a> Model<'a> {
         let is_dns = self.cluster.dns.iter().any(|server| server.address == address && server.port == port);
         if is_dns && [TCP, UDP].contains(&proto) {
             (peer, port) = (Some(&dns), 53);
+        } else {
+            range = None;
         }
         let server = if direction == Direction::Ingress { Some(pod) } else { peer };
         let server = server.map(|server| &*server.ports).unwrap_or_default();
-        let traffic = Traffic { cluster: self.cluster, address, peer, server, proto, port };
+        let traffic = Traffic { cluster: self.cluster, address, range, peer, server, proto, port };
         let (rules, side) =
             if direction == Direction::Ingress { ("ingress", "from") } else { ("egress", "to") };
 
@@ -118,7 +130,7 @@ impl<'a> Model<'a> {
 /// Whether a peer of a ClusterNetworkPolicy matches.
 fn is_global_peer(traffic: &Traffic<'_>, peer: &Value) -> bool {
     traffic.peer.is_some_and(|pod| is_selected(traffic.cluster, peer, pod))
-        || list(&peer["networks"]).iter().any(|network| is_within(network, traffic.address))
+        || list(&peer["networks"]).iter().any(|network| is_in_block(traffic, network, &[]))
         || list(&peer["domainNames"]).iter().any(|pattern| has_name(traffic, pattern))
 }
 
@@ -168,8 +180,7 @@ fn is_protocol(traffic: &Traffic<'_>, protocol: &Value) -> bool {
 fn is_peer(traffic: &Traffic<'_>, peer: &Value, namespace: &str) -> bool {
     let block = &peer["ipBlock"];
     if !block.is_null() {
-        return is_within(&block["cidr"], traffic.address)
-            && !list(&block["except"]).iter().any(|except| is_within(except, traffic.address));
+        return is_in_block(traffic, &block["cidr"], list(&block["except"]));
     }
     let Some(pod) = traffic.peer else { return false };
     let is_in_namespace = match &peer["namespaceSelector"] {
@@ -219,6 +230,21 @@ fn matches(selector: &Value, labels: &Labels) -> bool {
                 _ => label.is_none(),
             }
         })
+}
+
+fn is_in_block(traffic: &Traffic<'_>, cidr: &Value, except: &[Value]) -> bool {
+    let has = |address| is_within(cidr, address) && !except.iter().any(|except| is_within(except, address));
+    let parts = |cidr: &Value| {
+        let (base, length) = cidr.as_str().unwrap().split_once('/').unwrap();
+        (base.parse::<IpAddr>().unwrap(), length.parse::<u8>().unwrap())
+    };
+    let has_all = |(base, length): (IpAddr, u8)| {
+        let range = Value::from(format!("{base}/{length}"));
+        has(base)
+            && parts(cidr).1 <= length
+            && !except.iter().any(|except| is_within(&range, parts(except).0))
+    };
+    has(traffic.address) || traffic.range.is_some_and(has_all)
 }
 
 fn is_within(cidr: &Value, address: IpAddr) -> bool {

@@ -6,13 +6,14 @@ use std::thread;
 
 use serde_json::{Value, json};
 use skep_abi::proto::{ICMP, ICMPV6, SCTP, TCP, UDP};
-use skep_dataplane::PolicyTables;
+use skep_dataplane::{PolicyRoom, PolicyTables};
 use skep_testing::Random;
 
+use super::limits::{address, blocks, distinct, policy, ports};
 use super::model::Model;
-use super::replay::replay;
+use super::replay::{replay, replay_in, with_a_class_for_each_entry};
 use super::{Connection, Direction, allowed, cluster_policy, labels, network_policy, port};
-use crate::{Cluster, Compiler, Labels, LocalPod, Party, Pod, Server, Verdicts};
+use crate::{Cluster, Compiler, Labels, LocalPod, Party, Pod, Server, Verdicts, compile};
 
 /// Clusters by default, and with `SKEP_TEST_LONG`: then there are 100,000 states.
 const CLUSTERS: (u64, u64) = (150, 20_000);
@@ -197,6 +198,7 @@ impl Generator {
             }
         }
         cluster.dns = vec![Server { address: NODE.into(), port: 10053 }];
+        cluster.pod_ranges = vec![([10, 244, 0, 0].into(), 16)];
         for name in DOMAINS {
             if self.0.percent(30) {
                 let addresses = DOMAIN_ADDRESSES.iter().filter(|_| self.0.percent(40));
@@ -296,8 +298,8 @@ fn verdict(verdicts: &Verdicts, cluster: &Cluster, connection: &Connection) -> O
 }
 
 /// Compares the states of a cluster with the model. Returns how many updates had how many steps.
-fn compare(seed: u64) -> [usize; 5] {
-    let mut steps = [0; 5];
+fn compare(seed: u64) -> [usize; 6] {
+    let mut steps = [0; 6];
     let mut random = Generator(Random::new(seed));
     let (mut cluster, mut compiler) = (Cluster::default(), Compiler::default());
     let mut tables = PolicyTables::default();
@@ -331,7 +333,7 @@ fn compare(seed: u64) -> [usize; 5] {
 fn tables_decide_as_the_policies_say_during_and_after_updates() {
     let clusters = if skep_testing::run::is_long() { CLUSTERS.1 } else { CLUSTERS.0 };
     let workers = thread::available_parallelism().map_or(1, usize::from);
-    let steps: Vec<[usize; 5]> = thread::scope(|scope| {
+    let steps: Vec<[usize; 6]> = thread::scope(|scope| {
         let start = |first: u64| {
             let seeds = (first..clusters).step_by(workers);
             scope.spawn(move || seeds.map(compare).collect::<Vec<_>>())
@@ -341,6 +343,127 @@ fn tables_decide_as_the_policies_say_during_and_after_updates() {
     });
     let updates = |count: usize| steps.iter().map(|steps| steps[count]).sum::<usize>();
     assert!(updates(1) > 0 && updates(3) + updates(4) > 0, "no update has one step, or none has several");
+}
+
+fn seeds(quick: u64) -> std::ops::Range<u64> {
+    0..if skep_testing::run::is_long() { 50 * quick } else { quick }
+}
+
+#[test]
+fn upgrades_that_change_all_numbers_disturb_no_connection() {
+    for seed in seeds(60) {
+        let (mut random, mut cluster) = (Generator(Random::new(seed)), Cluster::default());
+        (0..3).for_each(|_| random.change(&mut cluster));
+        let mut tables = with_a_class_for_each_entry(&compile(&cluster));
+        let mut compiler = Compiler::default();
+        compiler.resume(tables.clone());
+        let sample: Vec<Connection> = (0..20).filter_map(|_| random.connection(&cluster)).collect();
+        replay(&mut tables, &compiler.update(&cluster).steps, &sample);
+    }
+}
+
+#[test]
+fn maps_of_any_size_allow_nothing_that_policies_deny() {
+    let (mut refusals, mut complete) = (0, 0);
+    for seed in seeds(150) {
+        let (mut random, mut cluster) = (Generator(Random::new(seed)), Cluster::default());
+        let [classes, blocks, verdicts] = [20_usize, 12, 150].map(|most| 1 + random.0.below(most));
+        let room = PolicyRoom { classes, blocks, verdicts };
+        let (mut compiler, mut tables) = (Compiler::new(room), PolicyTables::default());
+        for state in 0..STATES {
+            random.change(&mut cluster);
+            let update = compiler.update(&cluster);
+            let sample: Vec<Connection> = (0..60).filter_map(|_| random.connection(&cluster)).collect();
+            replay_in(room, &mut tables, &update.steps, &[], &sample);
+            *if update.refused.is_empty() { &mut complete } else { &mut refusals } += 1;
+            let model = Model::new(&cluster);
+            for connection in &sample {
+                let local = cluster.local.iter().find(|local| local.ifindex == connection.pod).unwrap();
+                let own = &*local.pod.as_ref().unwrap().namespace;
+                let is_named = update.refused.iter().any(|one| ["", own].contains(&&*one.policy.namespace));
+                let found = allowed(&tables, connection);
+                assert!(
+                    found == model.allows(connection) || !found && is_named,
+                    "seed {seed}, state {state}: {connection:?}"
+                );
+            }
+        }
+    }
+    assert!(refusals > 100 && complete > 100, "{refusals} {complete}");
+}
+
+#[test]
+fn large_policies_of_a_neighbour_change_nothing_for_others() {
+    const ROOM: PolicyRoom = PolicyRoom { classes: 200, blocks: 120, verdicts: 1200 };
+    let (mut refusals, mut tight) = (0, 0);
+    for seed in seeds(25) {
+        let (mut random, mut cluster) = (Generator(Random::new(seed)), Cluster::default());
+        (0..2).for_each(|_| random.change(&mut cluster));
+        let (mut compiler, mut tables) = (Compiler::new(ROOM), compile(&cluster));
+        if tables.verdicts.len() > ROOM.verdicts / 16 {
+            continue;
+        }
+        compiler.resume(tables.clone());
+        let (alone, own) = (cluster.clone(), cluster.policies.len());
+        let model = Model::new(&alone);
+        cluster.namespaces.insert("tenant".into(), labels(&[]));
+        let pod = Pod { namespace: "tenant".into(), labels: labels(&[]), ports: [].into() };
+        cluster.local.push(LocalPod { ifindex: 99, pod: Some(Arc::new(pod)), any_source: false });
+        for state in 0..STATES {
+            cluster.policies.truncate(own);
+            for number in 0..=random.0.below(2_u32) {
+                let (first, count) = (random.0.below(100_usize), 50 + random.0.below(80_usize));
+                let spec = match random.0.below(3) {
+                    0 => distinct(first..first + count, 1 + random.0.below(12_usize)),
+                    1 => {
+                        json!({"ingress": [{"from": blocks(first..first + count), "ports": ports(0..first + 1)}]})
+                    }
+                    _ => {
+                        json!({"ingress": [{"from": [random.peer()], "ports": ports(first..first + 10 * count)}]})
+                    }
+                };
+                cluster.policies.push(policy(&format!("tenant/p{number}"), 1990, spec));
+            }
+            let update = compiler.update(&cluster);
+            assert!(
+                update.refused.iter().all(|one| &*one.policy.namespace == "tenant"),
+                "seed {seed}: {:?}",
+                update.refused
+            );
+            refusals += update.refused.len();
+            tight += usize::from(!tables.has_room_for(compiler.tables(), ROOM));
+            let mut sample: Vec<Connection> = (0..12).filter_map(|_| random.connection(&alone)).collect();
+            sample
+                .iter_mut()
+                .take(4)
+                .for_each(|connection| connection.peer = address(random.0.below(200_usize)));
+            let to_tenant = |number| Connection {
+                pod: 99,
+                direction: Direction::Ingress,
+                peer: address(number),
+                proto: TCP,
+                port: 2200,
+            };
+            let of_tenant = [20, 95, 150].map(to_tenant);
+            replay_in(ROOM, &mut tables, &update.steps, &sample, &of_tenant);
+            for connection in &sample {
+                assert_eq!(
+                    allowed(&tables, connection),
+                    model.allows(connection),
+                    "seed {seed}, state {state}: {connection:?}"
+                );
+            }
+            for connection in &of_tenant {
+                let (found, expected) =
+                    (allowed(&tables, connection), Model::new(&cluster).allows(connection));
+                assert!(
+                    found == expected || !found && !update.refused.is_empty(),
+                    "seed {seed}, state {state}: {connection:?}"
+                );
+            }
+        }
+    }
+    assert!(refusals > 10 && tight > 5, "{refusals} {tight}");
 }
 
 /// Otherwise the comparison would pass although it lacks a part of the API.

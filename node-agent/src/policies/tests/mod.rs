@@ -3,7 +3,7 @@ mod domains;
 use super::*;
 use serde_json::{Value, json};
 use skep_client::Collection;
-use skep_dataplane::{AttachedPod, Error, PodAttachment, Result};
+use skep_dataplane::{AttachedPod, Error, PodAttachment, PolicyRoom, Result};
 use skep_memory_api::Api;
 use skep_object::{Object, Reason};
 use skep_testing::wait;
@@ -40,6 +40,10 @@ impl PolicyWriter for Maps {
 
     fn policy_tables(&self) -> PolicyTables {
         self.0.borrow().tables.clone()
+    }
+
+    fn policy_room(&self) -> PolicyRoom {
+        PolicyRoom { blocks: 100, ..PolicyRoom::default() }
     }
 
     fn sync_policies(&self, tables: &PolicyTables, active: bool) -> Result<skep_dataplane::PolicyReport> {
@@ -110,7 +114,8 @@ impl Node {
         let pods = Informer::start(client.clone(), Collection::core("pods"), "", "spec.nodeName=n1");
         let slices =
             Informer::all(client.clone(), Collection::of("discovery.k8s.io", "v1", "endpointslices"));
-        let (policies, status) = (Policies::default(), AgentStatus::default());
+        let events = Recorder::start(client.clone(), "skep-agent", "n1");
+        let (policies, status) = (Policies::new(AnySource::default(), &[], events), AgentStatus::default());
         let node = vec![IpAddr::from([192, 0, 2, 1])];
         let domains = DomainSettings { server: dns, file: dir.path().join(DOMAIN_FILE) };
         let writer = Arc::new(maps.clone());
@@ -347,6 +352,31 @@ async fn a_full_map_is_reported_and_stops_no_pod() {
     wait::until("a problem is reported", async || !node.status.problems().is_empty()).await;
     let problem = node.status.problems().remove(0);
     assert!(problem.subject == "network policies" && problem.message.contains("VERDICTS"), "{problem:?}");
+}
+
+#[tokio::test]
+async fn a_policy_without_room_is_named_in_an_event_and_as_a_problem() {
+    let block = |last: u8| json!({"ipBlock": {"cidr": format!("100.64.0.{last}/32")}});
+    let node = Node::start(|api| {
+        api.put("pods", pod("web", "u1", "n1", None));
+        api.put("networkpolicies", policy("big", &(0..=100).map(block).collect::<Vec<_>>()));
+        api.put("networkpolicies", policy("small", &[block(200)]));
+    });
+    node.attach(7, "web", "u1");
+    node.policies.0.wait_for(7, PATIENCE).await.unwrap();
+    assert_eq!(node.maps.0.borrow().tables.blocks.len(), 1, "the small policy is in force");
+    let event = node.api.events(1).await.remove(0);
+    let about = &event["involvedObject"];
+    let found = [&event["reason"], &about["kind"], &about["namespace"], &about["name"]];
+    assert_eq!(found, ["PolicyTooLarge", "NetworkPolicy", "d", "big"]);
+    wait::until("a problem is reported", async || !node.status.problems().is_empty()).await;
+    let expected = "NetworkPolicy d/big: its ingress rules allow nothing on this node, because the namespace d needs more than its \
+                    share of the 100 entries of the eBPF map BLOCK_CLASSES. Use fewer or larger address ranges, or raise the setting \
+                    ebpf-map-scale";
+    assert_eq!(node.status.problems().remove(0).message, expected);
+    assert_eq!(event["message"], expected);
+    node.delete("networkpolicies", "big");
+    wait::until("the problem has ended", async || node.status.problems().is_empty()).await;
 }
 
 #[tokio::test]
