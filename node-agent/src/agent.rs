@@ -10,7 +10,7 @@ use crate::firewall::{Firewall, RequiredTraffic};
 use crate::flags::Flags;
 use crate::gateway;
 use crate::pod_interfaces::PodInterfaces;
-use crate::policies::{self, DOMAIN_FILE, DomainSettings, IsolatingPolicies, Policies};
+use crate::policies::{self, DOMAIN_FILE, DomainSettings, Policies};
 use crate::proxy_health::ProxyHealth;
 use crate::role::{Role, empty_pod_ranges};
 use crate::service_translation::ServiceTranslation;
@@ -157,7 +157,7 @@ impl Agent {
         let events = NodeEvents::new(client.clone(), &flags.node_name);
         let recorder = Recorder::start(client.clone(), "skep-agent", &flags.node_name);
         let policies = Policies::new(flags.allow_any_source, &pod_networks(&flags), recorder);
-        let isolating = IsolatingPolicies::new(policies.clone(), dataplane.clone());
+        let of_pods = policies.clone();
         let object = flags.bpf_object.clone();
         let settings = requests::Settings {
             is_everywhere: flags.request_metrics,
@@ -171,7 +171,7 @@ impl Agent {
             node: flags.node_name.clone(),
             pods: pod_cidrs.clone(),
             dns: flags.dns_http_address,
-            policies: Box::new(move |ifindex, direction| isolating.names(ifindex, direction)),
+            policies: Box::new(move |ifindex, direction| of_pods.isolating(ifindex, direction)),
             requests: Arc::new(requests.clone()),
             data_dir: flags.data_dir.clone(),
             gateways: gateway::among(informers.pods.clone()),

@@ -3,6 +3,8 @@
 
 #[path = "network_policy/domains.rs"]
 mod domains;
+#[path = "network_policy/large.rs"]
+mod large;
 
 use std::collections::BTreeSet;
 use std::io::{BufRead as _, BufReader};
@@ -290,6 +292,8 @@ fn isolated_client_resolves_names(scene: &Scene<'_>) -> Result<()> {
     egress(json!([{"to": [{"podSelector": labelled("app", "web")}], "ports": [{"port": "http"}]}]))?;
     scene.expect("a client to be restricted to one port of the server", &[ALL, &["http"], ALL])?;
     ensure!(!resolves()?, "a client that may not use DNS resolves names");
+    egress(json!([{"to": [{"ipBlock": {"cidr": scene.cluster.config.cluster_cidr}}]}]))?;
+    scene.cluster.wait("a rule for the pod CIDR to allow DNS", || resolves().unwrap_or(false))?;
     scene.delete("far")?;
     scene.expect("everything to be open again", &[ALL, ALL, ALL])
 }

@@ -31,6 +31,9 @@ pub struct Refused {
     pub message: String,
 }
 
+/// The policies and directions that were refused, each with the limit that it reached.
+pub(crate) type Refusals = BTreeMap<(Arc<Origin>, bool), Limit>;
+
 /// The parts of policies that are in force.
 pub(crate) struct Admission<'a> {
     node: &'a Node<'a>,
@@ -41,15 +44,37 @@ pub(crate) struct Admission<'a> {
     pub(crate) draft: Option<Draft>,
     /// What the draft uses.
     used: Budget,
-    /// The other parts, in the order in which they were refused.
+    /// The other parts.
     refused: Vec<(usize, Limit)>,
 }
 
 impl<'a> Admission<'a> {
+    fn empty(node: &'a Node<'a>, budget: Budget) -> Self {
+        let admitted = vec![false; node.parts.len()];
+        Self { node, budget, admitted, draft: None, used: budget, refused: Vec::new() }
+    }
+
+    /// Refuses what was refused before, and admits all other parts; none if these do not fit.
+    pub(crate) fn as_before(node: &'a Node<'a>, budget: Budget, before: &Refusals) -> Option<Self> {
+        let (mut this, mut others) = (Self::empty(node, budget), Vec::new());
+        for (position, part) in node.parts.iter().enumerate() {
+            match before.get(&(part.policy.origin.clone(), part.is_ingress)) {
+                Some(limit) => this.refuse(&[position], *limit),
+                None => others.push(position),
+            }
+        }
+        this.admit(&others, &mut 0).ok().map(|()| this)
+    }
+
+    /// What [`Self::as_before`] needs.
+    pub(crate) fn refusals(&self) -> Refusals {
+        let key = |part: &Part<'_>| (part.policy.origin.clone(), part.is_ingress);
+        self.refused.iter().map(|&(part, limit)| (key(&self.node.parts[part]), limit)).collect()
+    }
+
     /// Admits as many parts as the budget allows.
     pub(crate) fn new(node: &'a Node<'a>, budget: Budget) -> Self {
-        let admitted = vec![false; node.parts.len()];
-        let mut this = Self { node, budget, admitted, draft: None, used: budget, refused: Vec::new() };
+        let mut this = Self::empty(node, budget);
         let mut parts: Vec<usize> = (0..node.parts.len()).collect();
         if this.admit(&parts, &mut 0).is_ok() {
             return this;
@@ -183,7 +208,7 @@ impl<'a> Admission<'a> {
         for mut parts in by_owner.into_values() {
             // Policies without rules have their full effect.
             parts.retain(|(part, _)| !self.node.parts[*part].rules.is_empty());
-            parts.sort_by_cached_key(|(part, _)| Reverse(size(&self.node.parts[*part])));
+            parts.sort_by_cached_key(|(part, _)| (Reverse(size(&self.node.parts[*part])), *part));
             let unnamed = parts.len().saturating_sub(MAX_NAMED);
             for (part, limit) in parts.into_iter().take(MAX_NAMED) {
                 let part = &self.node.parts[part];

@@ -8,11 +8,11 @@ use skep_dataplane::{PolicyRoom, PolicyTables};
 use skep_object::Object;
 
 use crate::Cluster;
-use crate::admission::{Admission, Refused};
+use crate::admission::{Admission, Refusals, Refused};
 use crate::budget::Budget;
 use crate::policy::Policy;
 use crate::read::{cluster_network_policy, network_policy};
-use crate::tables::{DomainRules, Node};
+use crate::tables::{DomainRules, Node, PoliciesOfPods};
 use crate::transition::steps;
 
 /// The result of [`Compiler::update`].
@@ -30,13 +30,17 @@ pub struct Update {
     pub problems: Vec<String>,
     /// Policies for which the node has no room.
     pub refused: Vec<Refused>,
+    /// Whether they were taken over from the last update, so that some of them may have room now.
+    pub is_provisional: bool,
+    /// The policies that apply to each pod.
+    pub policies: PoliciesOfPods,
 }
 
 /// The contents of the eBPF maps for a state of the cluster.
 #[must_use]
 pub fn compile(cluster: &Cluster) -> PolicyTables {
     let mut compiler = Compiler::default();
-    compiler.compute(cluster).0
+    compiler.compute(cluster, false).0
 }
 
 /// Reads a policy of one kind.
@@ -49,6 +53,7 @@ pub struct Compiler {
     policies: HashMap<usize, (Arc<Object>, Policy)>,
     tables: PolicyTables,
     room: PolicyRoom,
+    refusals: Refusals,
 }
 
 impl Compiler {
@@ -71,27 +76,49 @@ impl Compiler {
 
     /// Computes what to write for this state of the cluster.
     pub fn update(&mut self, cluster: &Cluster) -> Update {
-        let (new, update) = self.compute(cluster);
+        self.update_with(cluster, false)
+    }
+
+    /// The same. To find out which policies to refuse takes several computations; with `keep_refusals`, those of the last update stay
+    /// refused if all others fit.
+    pub fn update_with(&mut self, cluster: &Cluster, keep_refusals: bool) -> Update {
+        let (new, update) = self.compute(cluster, keep_refusals);
         let steps = steps(&self.tables, &new, self.room);
         self.tables = new;
         Update { steps, ..update }
     }
 
     /// The tables for a state of the cluster, and an update without steps.
-    fn compute(&mut self, cluster: &Cluster) -> (PolicyTables, Update) {
+    fn compute(&mut self, cluster: &Cluster, keep_refusals: bool) -> (PolicyTables, Update) {
         self.read_policies(cluster);
         let mut policies: Vec<&Policy> = self.policies.values().map(|(_, policy)| policy).collect();
         policies.sort_unstable_by(|a, b| a.precedence(b));
 
         let node = Node::new(cluster, &policies);
-        let admission =
-            Admission::new(&node, Budget::new(self.room.classes, self.room.blocks, self.room.verdicts));
+        let budget = Budget::new(self.room.classes, self.room.blocks, self.room.verdicts);
+        let before = Some(&self.refusals).filter(|before| keep_refusals && !before.is_empty());
+        let kept = before.and_then(|before| Admission::as_before(&node, budget, before));
+        let was_kept = kept.is_some();
+        let admission = kept.unwrap_or_else(|| Admission::new(&node, budget));
+        self.refusals = admission.refusals();
+        let is_provisional = was_kept && !self.refusals.is_empty();
         let (refused, domains) = (admission.refused(), node.domains(&admission.admitted));
         let tables = node.tables(admission.draft);
         let isolated =
             tables.pods.values().filter(|pod| pod.ingress.max(pod.egress) >= rule_set::FIRST).count();
         let problems = policies.iter().flat_map(|policy| policy.problems.iter().cloned()).collect();
-        (tables, Update { steps: Vec::new(), isolated, domains, problems, refused })
+        (
+            tables,
+            Update {
+                steps: Vec::new(),
+                isolated,
+                domains,
+                problems,
+                refused,
+                is_provisional,
+                policies: node.policies(),
+            },
+        )
     }
 
     /// Reads the policies that are new or changed, and forgets those that are gone.

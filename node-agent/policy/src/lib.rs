@@ -43,5 +43,5 @@ pub use cluster::{Cluster, Labels, LocalPod, NamedPort, Pod, Server};
 pub use compiler::{Compiler, Update, compile};
 pub use policy::Origin;
 #[cfg(feature = "kernel")]
-pub use tables::DomainRules;
+pub use tables::{DomainRules, PoliciesOfPods};
 pub use verdicts::{Connection, Party, Refusal, Verdicts};

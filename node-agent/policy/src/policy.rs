@@ -13,6 +13,9 @@ use crate::traffic::{ALL_PORTS, Traffic};
 /// The size up to which rules that deny stay as they are in a policy that does not fit.
 const SMALL_RULES: usize = 64;
 
+/// How many problems of a policy are reported.
+const MAX_PROBLEMS: usize = 10;
+
 /// The API object of a policy.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Origin {
@@ -28,10 +31,18 @@ pub struct Origin {
     pub api_version: Box<str>,
 }
 
+impl Origin {
+    /// `NAMESPACE/NAME`, or only the name.
+    #[must_use]
+    pub fn key(&self) -> String {
+        let separator = if self.namespace.is_empty() { "" } else { "/" };
+        format!("{}{separator}{}", self.namespace, self.name)
+    }
+}
+
 impl std::fmt::Display for Origin {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let separator = if self.namespace.is_empty() { "" } else { "/" };
-        write!(f, "{} {}{separator}{}", self.kind, self.namespace, self.name)
+        write!(f, "{} {}", self.kind, self.key())
     }
 }
 
@@ -99,7 +110,11 @@ impl Policy {
 
     /// Notes that something cannot be read.
     pub(crate) fn report(&mut self, problem: &str) {
-        self.problems.push(format!("{}: {problem}", self.name));
+        if self.problems.len() <= MAX_PROBLEMS {
+            let problem =
+                if self.problems.len() < MAX_PROBLEMS { problem } else { "it has more problems than these" };
+            self.problems.push(format!("{}: {problem}", self.name));
+        }
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use skep_abi::policy::{ANY_CLASS, rule_set};
-use skep_abi::{Addr, VerdictKey};
+use skep_abi::{Addr, PodPolicies, VerdictKey};
 use skep_dataplane::{PolicyRoom, PolicyTables};
 
 use crate::blocks::{Block, BlockMap};
@@ -47,16 +47,11 @@ pub(crate) struct ByClass(BTreeMap<u64, Vec<Verdict>>);
 impl ByClass {
     pub(crate) fn new(tables: &PolicyTables, sets: &BTreeSet<u64>) -> Self {
         let mut by_class: BTreeMap<u64, Vec<Verdict>> = BTreeMap::new();
-        for &set in sets {
-            let first = (VerdictKey { set, ..VerdictKey::default() }, 0);
-            for (&(key, length), &verdict) in
-                tables.verdicts.range(first..).take_while(|((key, _), _)| key.set == set)
-            {
-                by_class
-                    .entry(key.class)
-                    .or_default()
-                    .push(((VerdictKey { class: ANY_CLASS, ..key }, length), verdict));
-            }
+        for ((key, length), verdict) in sets.iter().flat_map(|set| verdicts_of(tables, *set)) {
+            by_class
+                .entry(key.class)
+                .or_default()
+                .push(((VerdictKey { class: ANY_CLASS, ..key }, length), verdict));
         }
         Self(by_class)
     }
@@ -81,29 +76,33 @@ impl ByClass {
     }
 }
 
-/// The rule sets of all pods.
-pub(crate) fn rule_sets(tables: &PolicyTables) -> BTreeSet<u64> {
-    let sets = tables.pods.values().flat_map(|pod| [pod.ingress, pod.egress]);
+/// The verdicts of a rule set.
+pub(crate) fn verdicts_of(tables: &PolicyTables, set: u64) -> impl Iterator<Item = Verdict> {
+    let from_first = tables.verdicts.range((VerdictKey { set, ..VerdictKey::default() }, 0)..);
+    from_first.map(|(key, verdict)| (*key, *verdict)).take_while(move |((key, _), _)| key.set == set)
+}
+
+/// The rule sets of these pods.
+pub(crate) fn rule_sets(pods: &BTreeMap<u32, PodPolicies>) -> BTreeSet<u64> {
+    let sets = pods.values().flat_map(|pod| [pod.ingress, pod.egress]);
     sets.filter(|set| *set >= rule_set::FIRST).collect()
 }
 
-/// Tables with the same verdict for each connection, and with a part of the keys: classes that the rule sets of the pods treat alike are
-/// one, and entries without effect are left out.
-pub(crate) fn reduced(tables: &PolicyTables) -> PolicyTables {
-    let sets = rule_sets(tables);
+/// The tables for pods with these rule sets, with the same verdict for each connection and with a part of the keys: classes that the rule
+/// sets treat alike are one, and entries without effect are left out.
+pub(crate) fn reduced(tables: &PolicyTables, pods: BTreeMap<u32, PodPolicies>) -> PolicyTables {
+    let sets = rule_sets(&pods);
     let (map, chosen) = (ClassMap::new(tables), ByClass::new(tables, &sets).representatives());
     let classes = tables.classes.iter().map(|(address, class)| (*address, chosen(*class)));
     let blocks = tables.blocks.iter().map(|(block, class)| (*block, chosen(*class)));
-    let verdicts = tables.verdicts.iter().map(|(key, verdict)| (*key, *verdict));
+    let verdicts = sets.iter().flat_map(|set| verdicts_of(tables, *set));
     PolicyTables {
         classes: classes
             .filter(|(address, class)| *class != chosen(map.of_block((*address, Addr::BITS))))
             .collect(),
         blocks: blocks.filter(|(block, class)| *class != chosen(map.around(*block))).collect(),
-        verdicts: verdicts
-            .filter(|((key, _), _)| sets.contains(&key.set) && chosen(key.class) == key.class)
-            .collect(),
-        pods: tables.pods.clone(),
+        verdicts: verdicts.filter(|((key, _), _)| chosen(key.class) == key.class).collect(),
+        pods,
     }
 }
 
@@ -130,5 +129,5 @@ pub(crate) fn times(tables: &PolicyTables, room: PolicyRoom) -> BTreeMap<u64, us
             .min(room.blocks / blocks.max(1))
             .min(room.verdicts / verdicts.max(1))
     };
-    rule_sets(tables).into_iter().map(|set| (set, of_set(set))).collect()
+    rule_sets(&tables.pods).into_iter().map(|set| (set, of_set(set))).collect()
 }

@@ -17,7 +17,7 @@ use crate::prefixes::{Entry, entries};
 use crate::rule_set::RuleSet;
 use crate::selection::PodSelectors;
 use crate::traffic::Traffic;
-use crate::{Cluster, NamedPort, Pod};
+use crate::{Cluster, LocalPod, NamedPort, Pod};
 
 /// The DNS names in the rules of this node's pods.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -27,6 +27,9 @@ pub struct DomainRules {
     /// Interfaces of the pods that have such rules.
     pub pods: BTreeSet<u32>,
 }
+
+/// The policies that apply to connections to a pod and from it, by its interface. NetworkPolicies come first.
+pub type PoliciesOfPods = BTreeMap<u32, [Vec<Arc<Origin>>; 2]>;
 
 /// The rules of a policy for one direction. They are in force together, or not at all.
 pub(crate) struct Part<'a> {
@@ -165,7 +168,7 @@ impl<'a> Node<'a> {
         };
         let mut tables = PolicyTables::default();
         for local in &self.cluster.local {
-            let subject = local.pod.as_deref().and_then(|pod| self.subject_of.get(pod));
+            let subject = self.subject_of(local);
             let [ingress, egress] =
                 [0, 1].map(|next| subject.map_or(rule_set::CLOSED, |first| number(first + next)));
             let flags = if local.any_source { pod_flags::ANY_SOURCE } else { 0 };
@@ -182,6 +185,25 @@ impl<'a> Node<'a> {
         PolicyTables { classes: classes.addresses, blocks, verdicts: verdicts.collect(), ..tables }
     }
 
+    /// The policies of the known pods.
+    pub(crate) fn policies(&self) -> PoliciesOfPods {
+        let of_subject = |subject: &Subject<'_>| {
+            let mut all: Vec<_> =
+                subject.parts.iter().map(|part| self.parts[*part].policy.origin.clone()).collect();
+            all.sort_by_key(|policy| policy.namespace.is_empty());
+            all
+        };
+        let known =
+            self.cluster.local.iter().filter_map(|local| Some((local.ifindex, self.subject_of(local)?)));
+        known
+            .map(|(ifindex, first)| (ifindex, [first, first + 1].map(|one| of_subject(&self.subjects[one]))))
+            .collect()
+    }
+
+    fn subject_of(&self, local: &LocalPod) -> Option<usize> {
+        self.subject_of.get(local.pod.as_deref()?).copied()
+    }
+
     /// The DNS names in the `admitted` parts.
     pub(crate) fn domains(&self, admitted: &[bool]) -> DomainRules {
         let mut domains = DomainRules::default();
@@ -194,7 +216,7 @@ impl<'a> Node<'a> {
             }
         }
         for local in &self.cluster.local {
-            let subject = local.pod.as_deref().and_then(|pod| self.subject_of.get(pod));
+            let subject = self.subject_of(local);
             if subject.is_some_and(|first| self.subjects[first + 1].parts.iter().any(|part| has_names[*part]))
             {
                 domains.pods.insert(local.ifindex);

@@ -13,7 +13,7 @@ use skep_abi::policy::{ANY_CLASS, rule_set};
 use skep_abi::{Addr, PodPolicies, VerdictKey};
 use skep_dataplane::{PolicyRoom, PolicyTables};
 
-use crate::reduction::{ByClass, ClassMap, Verdict, reduced, rule_sets, times};
+use crate::reduction::{ByClass, ClassMap, Verdict, reduced, rule_sets, times, verdicts_of};
 
 /// The rule sets of a pod before its first update.
 const NEW_POD: PodPolicies = PodPolicies { ingress: rule_set::CLOSED, egress: rule_set::CLOSED, flags: 0 };
@@ -43,9 +43,8 @@ fn open_steps(old: &PolicyTables, new: &PolicyTables, room: PolicyRoom) -> Optio
 /// Steps by way of smaller tables, in which as few pods as possible are closed.
 fn reduced_steps(old: &PolicyTables, new: &PolicyTables, room: PolicyRoom) -> Vec<PolicyTables> {
     let with_closed = |closed: &BTreeSet<Move>| {
-        let [mut first, mut last] = [old, new].map(PolicyTables::clone);
-        first.pods.clear();
-        for (pod, now) in &mut last.pods {
+        let (mut first, mut last) = (BTreeMap::new(), new.pods.clone());
+        for (pod, now) in &mut last {
             let mut before = PodPolicies { flags: now.flags, ..*old.pods.get(pod).unwrap_or(&NEW_POD) };
             for (from, to) in [(&mut before.ingress, &mut now.ingress), (&mut before.egress, &mut now.egress)]
             {
@@ -53,14 +52,14 @@ fn reduced_steps(old: &PolicyTables, new: &PolicyTables, room: PolicyRoom) -> Ve
                     (*from, *to) = (rule_set::CLOSED, rule_set::CLOSED);
                 }
             }
-            first.pods.insert(*pod, before);
+            first.insert(*pod, before);
         }
-        let (from, to) = (reduced(&first), reduced(&last));
-        drop(last);
+        let (from, to) = (reduced(old, first), reduced(new, last));
         let between = open_steps(&from, &to, room)?;
         // The pods are closed before the classes change that only they distinguish.
-        let sets = rule_sets(&first);
-        first.verdicts.retain(|(key, _), _| sets.contains(&key.set));
+        let verdicts = rule_sets(&from.pods).into_iter().flat_map(|set| verdicts_of(old, set)).collect();
+        let (classes, blocks) = (old.classes.clone(), old.blocks.clone());
+        let first = PolicyTables { classes, blocks, verdicts, pods: from.pods.clone() };
         Some([first, from].into_iter().chain(between).chain([new.clone()]).collect())
     };
     let (before, after) = (times(old, room), times(new, room));
@@ -140,15 +139,18 @@ fn joint_steps(before: &ClassMap<'_>, after: &ClassMap<'_>, room: PolicyRoom) ->
         blocks.map(|&block| (block, (before.of_block(block), after.of_block(block)))).collect();
     let pairs: BTreeSet<(u64, u64)> = addresses.values().chain(blocks.values()).copied().collect();
 
-    let (left, new_sets) = (left_sets(old, new), rule_sets(new));
-    let staying: BTreeSet<u64> = &(&rule_sets(old) & &new_sets) - &left;
-    let (of_left, of_new) = (ByClass::new(old, &left), ByClass::new(new, &new_sets));
-    let (stayed, stays) = (ByClass::new(old, &staying), ByClass::new(new, &staying));
-    let size: usize = pairs.iter().map(|&(from, to)| of_left.of(from).len() + of_new.of(to).len()).sum();
-    // A rule set that some pods leave and others keep is counted twice.
-    if size > 2 * room.verdicts || addresses.len() > room.classes || blocks.len() > room.blocks {
+    let (left, new_sets) = (left_sets(old, new), rule_sets(&new.pods));
+    let staying: BTreeSet<u64> = &(&rule_sets(&old.pods) & &new_sets) - &left;
+    let (of_left, of_others) = (ByClass::new(old, &left), ByClass::new(new, &(&new_sets - &left)));
+    let size: usize = pairs.iter().map(|&(from, to)| of_left.of(from).len() + of_others.of(to).len()).sum();
+    if size > room.verdicts || addresses.len() > room.classes || blocks.len() > room.blocks {
         return None;
     }
+    let of_new = ByClass::new(new, &new_sets);
+    if pairs.iter().map(|&(_, to)| of_new.of(to).len()).sum::<usize>() > room.verdicts {
+        return None;
+    }
+    let (stayed, stays) = (ByClass::new(old, &staying), ByClass::new(new, &staying));
     // A joint class takes the number of one of its two if that is free, so that the larger number of verdicts need not be copied.
     let (old_classes, new_classes): (BTreeSet<u64>, BTreeSet<u64>) = pairs.iter().copied().unzip();
     let mut taken = BTreeSet::from([ANY_CLASS]);
@@ -201,13 +203,7 @@ fn joint_steps(before: &ClassMap<'_>, after: &ClassMap<'_>, room: PolicyRoom) ->
 /// A rule set that some pods leave and others keep may have other verdicts in the next tables, because peers have new labels. Returns
 /// these tables with other numbers for such sets, if there are any.
 fn renumbered(first: &PolicyTables, next: &PolicyTables, shared: &BTreeSet<u64>) -> Option<PolicyTables> {
-    let changes = |set: &&u64| {
-        let [before, after] = [first, next].map(|tables| {
-            let from = (VerdictKey { set: **set, ..VerdictKey::default() }, 0);
-            tables.verdicts.range(from..).take_while(|((key, _), _)| key.set == **set)
-        });
-        !before.eq(after)
-    };
+    let changes = |set: &&u64| !verdicts_of(first, **set).eq(verdicts_of(next, **set));
     let changed: BTreeSet<u64> = shared.iter().filter(changes).copied().collect();
     changed.first()?;
     let number = |set: u64| if changed.contains(&set) { (!set).max(rule_set::FIRST) } else { set };

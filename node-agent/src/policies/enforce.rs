@@ -86,6 +86,8 @@ struct Outcome {
     writes: usize,
     problems: Vec<String>,
     refused: Vec<Refused>,
+    /// When the refused policies have to be looked at again.
+    again_after: Option<Duration>,
     /// Why the tables are not complete in the dataplane.
     too_large: Option<Error>,
 }
@@ -102,6 +104,8 @@ struct Enforcer {
     saved_changes: u64,
     /// Whether the dataplane enforces the last tables, and the number of changes of interfaces at that time; none after a failure.
     written: Option<(bool, u64)>,
+    /// Until when refused policies are not tried again, so that they take little time from the updates for others.
+    refusals_until: Duration,
 }
 
 impl Enforcer {
@@ -115,6 +119,7 @@ impl Enforcer {
             domain_file,
             saved_changes: 0,
             written: None,
+            refusals_until: Duration::ZERO,
         }
     }
 
@@ -158,7 +163,12 @@ impl Enforcer {
         if self.written.is_none() {
             self.compiler.resume(self.dataplane.policy_tables());
         }
-        let mut update = self.compiler.update(&cluster);
+        let began = Instant::now();
+        let mut update = self.compiler.update_with(&cluster, now < self.refusals_until);
+        if !update.is_provisional {
+            self.refusals_until = now + began.elapsed() * (1 + PAUSE);
+        }
+        state.lock().of_pods = update.policies;
         update.problems.extend(failure);
         let written = Some((is_active, interface_changes));
         let mut steps = update.steps;
@@ -203,6 +213,11 @@ impl Enforcer {
             isolated: if is_active { update.isolated } else { 0 },
             writes,
             problems: update.problems,
+            again_after: if update.is_provisional {
+                Some(self.refusals_until - now)
+            } else {
+                (!update.refused.is_empty()).then_some(REMINDER)
+            },
             refused: update.refused,
             too_large,
         }))
@@ -229,7 +244,7 @@ impl Shared {
         status: AgentStatus,
     ) {
         let mut enforcer = Enforcer::new(dataplane.clone(), domain_file.clone());
-        let (mut found, mut reported) = (Vec::new(), Vec::new());
+        let (mut found, mut reported) = (Vec::new(), BTreeSet::new());
         let mut announced = BTreeMap::new();
         let (mut retry, mut last_change) = (None, None);
         loop {
@@ -273,7 +288,7 @@ impl Shared {
                     };
                     status.policies_synced(report, took);
                     self.announce(&outcome.refused, &mut announced);
-                    retry = (!outcome.refused.is_empty()).then_some(REMINDER);
+                    retry = outcome.again_after;
                     found = outcome.refused.into_iter().map(|refused| refused.message).collect();
                     found.extend(outcome.problems);
                     if let Some(error) = outcome.too_large {
@@ -295,7 +310,7 @@ impl Shared {
                 tracing::warn!("{problem}");
             }
             status.set_problems(Subject::Policies, problems.clone());
-            reported = problems;
+            reported = problems.into_iter().collect();
             self.pause_after(took).await;
         }
     }

@@ -8,7 +8,6 @@ mod decision;
 mod domains;
 mod enforce;
 mod follow;
-mod isolating;
 mod objects;
 mod pods;
 mod resolve;
@@ -17,7 +16,6 @@ mod state;
 mod tests;
 
 pub(crate) use decision::Decision;
-pub(crate) use isolating::IsolatingPolicies;
 pub(crate) use pods::AnySource;
 pub(crate) use resolve::{DOMAIN_FILE, DomainSettings};
 
@@ -33,6 +31,7 @@ use resolve::DomainFile;
 use skep_base::cidr::IpNet;
 use skep_client::{Client, Collection, CollectionUpdate, Informer, Recorder};
 use skep_dataplane::PolicyTables;
+use skep_dataplane::trace::Direction;
 use skep_observe::{DomainWatch, PolicyReport};
 use state::{Needs, Source, State};
 use std::net::IpAddr;
@@ -108,6 +107,16 @@ impl Policies {
             state.interface_changes += 1;
             true
         });
+    }
+
+    /// The policies that isolate the pod with this interface in a direction, as `NAMESPACE/NAME`; none if they are not known.
+    pub(crate) fn isolating(&self, ifindex: u32, direction: Direction) -> Vec<String> {
+        let state = self.0.state.lock();
+        let Some([ingress, egress]) = state.of_pods.get(&ifindex) else { return Vec::new() };
+        if direction == Direction::Ingress { ingress } else { egress }
+            .iter()
+            .map(|policy| policy.key())
+            .collect()
     }
 
     /// Waits until the policies of the pod with this interface are in force; does not wait if there are no policies.

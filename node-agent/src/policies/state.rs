@@ -9,13 +9,16 @@ use skep_client::{Change, Collection, CollectionUpdate};
 use skep_dataplane::PodAttachment;
 use skep_object::{Object, Status};
 use skep_observe::DomainWatch;
-use skep_policy::{Cluster, DomainRules, Labels, LocalPod, Server};
+use skep_policy::{Cluster, DomainRules, Labels, LocalPod, PoliciesOfPods, Server};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
 /// Maximum number of namespaces whose pods are followed separately. Beyond that, one watch of all pods costs the server less.
 const MAX_NAMESPACES: usize = 8;
+
+/// Maximum number of selectors that are compared with the namespaces after each change. Beyond that, all pods are followed.
+const MAX_SELECTORS: usize = 1024;
 
 /// Collections that are followed for policies alone.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -126,6 +129,8 @@ pub(super) struct State {
     pub(super) any_source: AnySource,
     /// See [`Cluster::pod_ranges`].
     pub(super) pod_ranges: Vec<(IpAddr, u8)>,
+    /// The policies that applied to each pod at the last update.
+    pub(super) of_pods: PoliciesOfPods,
     /// How often an interface was attached or detached.
     pub(super) interface_changes: u64,
     /// Whether there are no policies, and the dataplane allows everything.
@@ -237,17 +242,18 @@ impl State {
         let attached = self.attached.iter().map(|namespace| &**namespace);
         let local: BTreeSet<&str> =
             self.own.values().map(|own| &*own.pod.namespace).chain(attached).collect();
-        let mut found = BTreeSet::new();
+        let (mut found, mut selectors) = (BTreeSet::new(), 0);
         for Policy { object, peers } in self.policies.values() {
             let own = &*object.meta().namespace;
             for scope in peers.iter().filter(|_| local.contains(own)) {
                 match scope {
                     PeerScope::Own => _ = found.insert(own),
-                    PeerScope::Selected(selector) => {
+                    PeerScope::Selected(selector) if selectors < MAX_SELECTORS => {
+                        selectors += 1;
                         let selected = self.namespaces.named().filter(|(_, labels)| selector.matches(labels));
                         found.extend(selected.map(|(name, _)| name));
                     }
-                    PeerScope::All => return None,
+                    PeerScope::Selected(_) | PeerScope::All => return None,
                 }
             }
         }

@@ -224,6 +224,22 @@ fn dns_server_of_the_node_is_a_pod_on_port_53() {
 }
 
 #[test]
+fn policies_are_named_for_the_direction_in_which_they_isolate_the_pod() {
+    let mut network = Network::new(&["shop/web"]);
+    let everything = json!({"namespaces": {}});
+    let deny = json!({"tier": "Admin", "subject": everything, "ingress": [{"action": "Deny", "from": [everything]}]});
+    network.cluster.cluster_policies = vec![super::cluster_policy("all", &deny)];
+    let update = network.apply(&[
+        ("other", json!({})),
+        ("shop", json!({"podSelector": {"matchLabels": {"pod": "db"}}})),
+        ("shop", json!({})),
+        ("shop", json!({"policyTypes": ["Egress"]})),
+    ]);
+    let names = update.policies[&1].each_ref().map(|all| all.iter().map(|one| one.key()).collect::<Vec<_>>());
+    assert_eq!(names, [vec!["shop/p2", "all"], vec!["shop/p3"]]);
+}
+
+#[test]
 fn updates_without_effect_have_no_steps() {
     let mut network = Network::new(&["x/a", "y/a"]);
     let deny = ("x", json!({}));

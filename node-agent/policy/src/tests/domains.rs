@@ -106,6 +106,8 @@ fn annotations_without_effect_are_reported() {
                     is not a domain name";
     assert!(problems[0].starts_with(expected), "{problems:#?}");
     assert!(!network.reaches("x/a", API, TCP, 80));
+    let problems = annotate(&mut network, &"example,".repeat(1000), egress()).problems;
+    assert_eq!(problems[10..], ["NetworkPolicy x/p: it has more problems than these"]);
     let problems = annotate(&mut network, "api.example.com", json!({"policyTypes": ["Ingress"]})).problems;
     assert!(problems.len() == 1 && problems[0].ends_with("add Egress to spec.policyTypes"), "{problems:?}");
     assert!(network.reaches("x/a", WEB, TCP, 80), "egress is not restricted");

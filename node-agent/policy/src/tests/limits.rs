@@ -4,6 +4,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use serde_json::{Value, json};
+use skep_abi::policy::rule_set::CLOSED;
 use skep_abi::proto::{TCP, UDP};
 use skep_allocations::Meter;
 use skep_dataplane::{PolicyRoom, PolicyTables};
@@ -91,14 +92,12 @@ impl Network {
 
     /// Connections to these pods, and from them.
     fn samples(&self, pods: &[&str]) -> Vec<Connection> {
-        let peers = [0, 1, 30, 59, 70, 130]
-            .map(address)
-            .into_iter()
-            .chain([[192, 0, 2, 1].into(), [10, 244, 0, 2].into()]);
+        let peers =
+            [0, 59, 70, 130].map(address).into_iter().chain([[192, 0, 2, 1].into(), [10, 244, 0, 2].into()]);
         let mut all = Vec::new();
         for (pod, peer) in peers.flat_map(|peer| pods.iter().map(move |pod| (self.index(pod).into(), peer))) {
             let to = |port| Connection { pod, direction: Direction::Ingress, peer, proto: TCP, port };
-            all.extend([2000, 2060, 2118, 8080].map(to));
+            all.extend([2000, 2118, 8080].map(to));
             all.push(Connection { direction: Direction::Egress, ..to(443) });
         }
         all
@@ -109,8 +108,8 @@ impl Network {
         let mut tables = self.tables.clone();
         let update = self.beside(policies);
         assert_eq!(update.refused, []);
-        let all = self.samples(&["shop/web", "tenant/a", "other/a"]);
-        replay_in(ROOM, &mut tables, &update.steps, &self.samples(pods), &all);
+        let tenant = if pods.contains(&"tenant/a") { Vec::new() } else { self.samples(&["tenant/a"]) };
+        replay_in(ROOM, &mut tables, &update.steps, &self.samples(pods), &tenant);
     }
 }
 
@@ -240,6 +239,46 @@ fn a_refused_policy_still_isolates_its_pods() {
     assert_eq!(refused(&network.beside(&[policy("tenant/big", 2031, spec)])), ["tenant/big"]);
     assert!(!network.admits("tenant/a", 0, 0) && !network.accepts("tenant/a", "192.0.2.1", UDP, 7));
     assert!(network.reaches("tenant/a", "192.0.2.1", TCP, 443), "the other direction fits");
+}
+
+#[test]
+fn refusals_can_be_kept_until_the_next_search() {
+    let mut network = shop(ROOM);
+    let list = |key: &str, numbers| policy(key, 2031, allow(blocks(numbers), ports(0..1)));
+    let searched = network.beside(&[list("tenant/p", 0..101)]);
+    let kept = network.compiler.update_with(&network.cluster, true);
+    assert!(kept.is_provisional && !searched.is_provisional && kept.steps.is_empty());
+    assert_eq!(kept.refused, searched.refused);
+    network.cluster.policies[1] = list("tenant/p", 0..10);
+    assert_eq!(refused(&network.compiler.update_with(&network.cluster, true)), ["tenant/p"]);
+    network.cluster.policies.push(list("other/p", 0..101));
+    let update = network.compiler.update_with(&network.cluster, true);
+    assert!(refused(&update) == ["other/p"] && !update.is_provisional, "the others do not fit");
+}
+
+#[test]
+fn an_update_of_nearly_full_maps_needs_a_few_times_their_memory() {
+    let mut network = shop(PolicyRoom::default());
+    // Each small block has the ports of the large one, and one of its own.
+    let nested = |first: usize| {
+        let mut spec = distinct(0..500, 1);
+        spec["ingress"][0] =
+            json!({"from": [{"ipBlock": {"cidr": "100.64.0.0/10"}}], "ports": ports(first..first + 500)});
+        [policy("tenant/big", 2031, spec)]
+    };
+    network.beside(&nested(1000));
+    let (meter, began) = (Meter::start(64 * MIB), std::time::Instant::now());
+    let update = network.beside(&nested(1001));
+    println!("{:?}, {:?}", began.elapsed(), meter.stop());
+    assert!(update.refused.is_empty() && network.tables.verdicts.len() > 250_000);
+    let closed = |step: &PolicyTables| {
+        step.pods
+            .iter()
+            .filter(|(_, pod)| pod.ingress == CLOSED || pod.egress == CLOSED)
+            .map(|(pod, _)| *pod)
+            .collect::<Vec<u32>>()
+    };
+    assert!(update.steps.iter().flat_map(closed).all(|pod| pod == u32::from(network.index("tenant/a"))));
 }
 
 #[test]

@@ -365,6 +365,8 @@ async fn a_policy_without_room_is_named_in_an_event_and_as_a_problem() {
     node.attach(7, "web", "u1");
     node.policies.0.wait_for(7, PATIENCE).await.unwrap();
     assert_eq!(node.maps.0.borrow().tables.blocks.len(), 1, "the small policy is in force");
+    assert_eq!(node.policies.isolating(7, Direction::Ingress), ["d/big", "d/small"]);
+    assert_eq!(node.policies.isolating(7, Direction::Egress), [""; 0]);
     let event = node.api.events(1).await.remove(0);
     let about = &event["involvedObject"];
     let found = [&event["reason"], &about["kind"], &about["namespace"], &about["name"]];
