@@ -1,17 +1,19 @@
-//! Reports exhausted resources as Events of the node: conntrack entries, SNAT ports, Service maps and neighbour tables.
-//! Established connections are not affected; new ones fail.
+//! Reports exhausted resources as Events of the node: shares of its tables, SNAT ports, Service maps and neighbour tables.
 
 use crate::dataplane::DataplaneHandle;
 use crate::status::{AgentStatus, Subject};
 use parking_lot::Mutex;
 use skep_client::{Client, Recorder, Reference};
-use skep_dataplane::{Counters, DropReason, neighbors};
+use skep_dataplane::{Excess, Lack, OwnerName, Shared, neighbors};
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Interval between checks. Repeated Events are counted on one object.
 const PERIOD: Duration = Duration::from_secs(10);
+/// Maximum number of excesses that one check names.
+const MAX_NAMED: usize = 20;
 /// Interval between checks of the neighbour tables, which read all routes.
 const NEIGHBOR_PERIOD: Duration = Duration::from_secs(60);
 /// Open files that a node with many pods and probes may need. The number does not depend on the size of the cluster.
@@ -54,6 +56,25 @@ impl NodeEvents {
         self.recorder.normal(&self.node, reason, message);
     }
 
+    /// Reports an excess for the node, and for its pod. Returns the message.
+    fn excess(&self, excess: &Excess) -> String {
+        let (reason, message) = describe(excess);
+        tracing::warn!(reason, "{message}");
+        self.warn(reason, message.clone());
+        if let OwnerName::Pod { namespace, name, uid } = excess.owner.clone() {
+            let pod = Reference {
+                api_version: "v1".into(),
+                kind: "Pod".into(),
+                namespace,
+                name,
+                uid,
+                ..Reference::default()
+            };
+            self.recorder.warning(&pod, reason, message.clone());
+        }
+        message
+    }
+
     /// Reports that Service maps are full, and what that means.
     pub(crate) fn services_full(&self, message: String) {
         let mut last = self.services.lock();
@@ -66,62 +87,66 @@ impl NodeEvents {
     }
 }
 
-/// Packets dropped since the agent started, by exhausted resource.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct DropCounts {
-    table: u64,
-    ports: u64,
+/// The reason and the message of the Event for an excess. Messages contain no numbers, so that repeated Events are aggregated.
+fn describe(Excess { lack, owner, largest, .. }: &Excess) -> (&'static str, String) {
+    let (Lack::Room(table) | Lack::Evicted(table)) = lack else {
+        let message = format!(
+            "no SNAT port is left for {owner} to a destination; its new connections there fail until others close. Let it reuse \
+             connections, or spread them over more destination addresses"
+        );
+        return ("MasqueradePortsExhausted", message);
+    };
+    let (reason, name, effect) = match table {
+        Shared::Connections => {
+            ("ConntrackFull", "conntrack table", "its new connections fail until others end")
+        }
+        Shared::Flows => (
+            "ShareExceeded",
+            "table of connections with network policies",
+            "answers to its new connections may be dropped",
+        ),
+        Shared::Affinities => {
+            ("ShareExceeded", "table of session affinities", "its new clients move when its endpoints change")
+        }
+        Shared::Sockets => (
+            "ShareExceeded",
+            "table of sockets",
+            "its new sockets see the addresses of endpoints, not of Services",
+        ),
+    };
+    let effect = if *lack == Lack::Room(*table) {
+        effect
+    } else {
+        "its idlest entries were removed, because others need the room"
+    };
+    let largest =
+        largest.as_ref().map(|largest| format!("; {largest} has the most entries")).unwrap_or_default();
+    let remedy = "Let it use fewer connections, or spread them over more nodes";
+    (reason, format!("{owner} has used up its share of the {name}: {effect}{largest}. {remedy}"))
 }
 
-impl DropCounts {
-    /// Sum over the node and its pods. The counters of a pod disappear with the pod.
-    fn of(counters: &Counters) -> Self {
-        let pods = counters.pods.iter().flat_map(|pod| &pod.drops);
-        let all = pods.chain(counters.node_drops.iter().map(|(_, drops)| drops));
-        all.fold(Self::default(), |mut sum, drops| {
-            match drops.reason {
-                DropReason::TableFull => sum.table += drops.packets,
-                DropReason::NoPort => sum.ports += drops.packets,
-                _ => {}
-            }
-            sum
-        })
-    }
-
-    /// Events (reason and message) for counters that have grown since `before`. Messages contain no numbers, so
-    /// that repeated Events are aggregated.
-    fn warnings_since(self, before: Self) -> Vec<(&'static str, &'static str)> {
-        let table =
-            ("ConntrackFull", "the conntrack table is full; new connections fail until existing ones expire");
-        let ports = (
-            "MasqueradePortsExhausted",
-            "no SNAT port is left for a destination; new connections to it fail until existing connections close",
-        );
-        let grown = [(self.table > before.table, table), (self.ports > before.ports, ports)];
-        grown.into_iter().filter_map(|(has_grown, warning)| has_grown.then_some(warning)).collect()
-    }
+/// The excesses that have happened again since `before`.
+fn repeated<'a>(now: &'a [Excess], before: &[Excess]) -> impl Iterator<Item = &'a Excess> + use<'a> {
+    let key = |it: &Excess| (it.lack, it.owner.clone(), it.times);
+    let before: BTreeSet<_> = before.iter().map(key).collect();
+    now.iter().filter(move |it| !before.contains(&key(it))).take(MAX_NAMED)
 }
 
 /// Runs until the agent exits.
 pub(crate) async fn watch(dataplane: DataplaneHandle, status: AgentStatus, events: NodeEvents) {
-    // Earlier drops were reported by the previous agent process.
-    let mut before = None;
+    // Earlier ones were reported by the previous agent process.
+    let mut before: Option<Vec<Excess>> = None;
     loop {
         let p = dataplane.clone();
-        let counted = tokio::task::spawn_blocking(move || p.0.counters()).await;
-        match counted.map_err(|e| e.to_string()).and_then(|r| r.map_err(|e| e.to_string())) {
-            Ok(counters) => {
-                let now = DropCounts::of(&counters);
-                let warnings = before.map_or_else(Vec::new, |before| now.warnings_since(before));
+        let found = tokio::task::spawn_blocking(move || p.0.excesses()).await;
+        match found.map_err(|e| e.to_string()).and_then(|r| r.map_err(|e| e.to_string())) {
+            Ok(now) => {
+                let new = repeated(&now, before.as_ref().unwrap_or(&now));
+                status.set_problems(Subject::Capacity, new.map(|excess| events.excess(excess)).collect());
                 before = Some(now);
-                for (reason, message) in &warnings {
-                    tracing::warn!(reason, "{message}");
-                    events.recorder.warning(&events.node, reason, *message);
-                }
-                let notes = warnings.iter().map(|(_, message)| (*message).to_owned());
-                status.set_problems(Subject::Capacity, notes.collect());
             }
-            Err(error) => tracing::debug!(error, "cannot read drop counters"),
+            Err(error) => status
+                .set_problems(Subject::Capacity, vec![format!("cannot read the shares of pods: {error}")]),
         }
         tokio::time::sleep(PERIOD).await;
     }
@@ -160,25 +185,33 @@ pub(crate) fn raise_open_files() {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skep_dataplane::Drops;
+
+    fn excess(lack: Lack, name: &str, times: u32) -> Excess {
+        let owner = OwnerName::Pod { namespace: "shop".into(), name: name.into(), uid: "1".into() };
+        Excess { lack, owner, times, largest: None }
+    }
 
     #[test]
-    fn warnings_only_for_growing_counters() {
-        let drops = |reason, packets| Drops { reason, inbound: false, packets, bytes: 0 };
-        let node_drops = vec![
-            (0, drops(DropReason::TableFull, 2)),
-            (3, drops(DropReason::TableFull, 5)),
-            (3, drops(DropReason::NoPort, 1)),
-            (3, drops(DropReason::NoBackend, 9)),
-        ];
-        let now = DropCounts::of(&Counters { node_drops, ..Counters::default() });
-        assert_eq!(now, DropCounts { table: 7, ports: 1 });
-        let reasons =
-            |before| now.warnings_since(before).into_iter().map(|(reason, _)| reason).collect::<Vec<_>>();
-        assert_eq!(reasons(now), Vec::<&str>::new());
-        assert_eq!(reasons(DropCounts { table: 6, ports: 1 }), ["ConntrackFull"]);
-        assert_eq!(reasons(DropCounts::default()), ["ConntrackFull", "MasqueradePortsExhausted"]);
-        // A pod went, and its count with it.
-        assert_eq!(reasons(DropCounts { table: 9, ports: 2 }), Vec::<&str>::new());
+    fn only_excesses_that_happen_again_are_reported() {
+        let room = Lack::Room(Shared::Connections);
+        let before = [excess(room, "a", 7), excess(room, "b", 1), excess(Lack::Port, "gone", 3)];
+        let now = [excess(room, "a", 7), excess(room, "b", 2), excess(Lack::Port, "a", 7)];
+        assert_eq!(repeated(&now, &before).collect::<Vec<_>>(), [&now[1], &now[2]]);
+        assert_eq!(repeated(&now, &now).count(), 0);
+    }
+
+    #[test]
+    fn messages_name_the_owner_and_the_largest_one() {
+        let largest = Some(OwnerName::Service("news/web".into()));
+        let (reason, message) =
+            describe(&Excess { largest, ..excess(Lack::Room(Shared::Connections), "a", 1) });
+        assert_eq!(reason, "ConntrackFull");
+        assert!(
+            message.starts_with("pod shop/a has used up")
+                && message.contains("Service news/web has the most"),
+            "{message}"
+        );
+        let (reason, message) = describe(&excess(Lack::Port, "a", 1));
+        assert!(reason == "MasqueradePortsExhausted" && message.contains("pod shop/a"), "{message}");
     }
 }

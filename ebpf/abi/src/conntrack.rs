@@ -1,10 +1,10 @@
 //! Conntrack: the table of connections with NAT, both SNAT and per-packet DNAT.
 //!
-//! Active connections are never evicted: a full table refuses new ones. The agent removes expired entries, both
-//! directions of a connection together, and from a nearly full table also connections that are being opened or closed.
-//! Without an agent, an expired entry is only replaced by a new connection with the same key.
+//! The programs evict no connection: an owner whose [share](crate::share) is used up gets no new ones. The agent removes expired
+//! entries, both directions of a connection together, and makes room in a nearly full table. Without an agent, an expired entry is only
+//! replaced by a new connection with the same key.
 
-use crate::{Addr, proto};
+use crate::{Addr, Owner, proto};
 
 /// The translation of an entry in `CONNTRACK` or `FRAGMENTS`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,6 +30,8 @@ pub enum CtKind {
     Stack = 8,
     /// In `FRAGMENTS`: the first fragment has arrived, so that later ones are not held.
     FirstFragment = 9,
+    /// Answers to a UDP socket of the node that sends from the address and port of a front end. They must not get DNAT.
+    Own = 10,
 }
 
 /// Key of `CONNTRACK`: the packet before translation.
@@ -72,17 +74,18 @@ pub struct CtEntry {
     pub state: u16,
     /// When a packet last used the entry, in seconds of `CLOCK_MONOTONIC`.
     pub last_seen: u32,
-    /// Backend number, for [`CtKind::Service`].
+    /// Backend number, for [`CtKind::Service`]. For TCP with only one entry, the client's [position](crate::sequence).
     pub backend: u32,
     /// [`crate::Service::id`], for the Service kinds. Zero with direct server return, and if only the source port is changed.
     pub service: u32,
-    /// When the entry was created, in seconds of `CLOCK_MONOTONIC`; zero in an entry of an older version.
+    /// When the entry was created, in seconds of `CLOCK_MONOTONIC`. TCP keeps the [position](crate::sequence) here, of the side whose
+    /// packets have the entry's key.
     pub created: u32,
     /// For the Service kinds, the new port of the other side, network byte order: the client's port as the backend sees
     /// it, where its own port would make two connections indistinguishable. Zero keeps the port.
     pub other_port: u16,
-    /// Always zero.
-    pub reserved: u16,
+    /// Whose share it uses.
+    pub owner: Owner,
 }
 
 /// Bits of [`CtEntry::state`].
@@ -105,6 +108,18 @@ pub mod state {
     pub const SERVER_FIN: u16 = 64;
     /// For [`super::CtKind::SnatReply`]: as [`super::CtKind::Stack`], the client's last packet came through the network stack.
     pub const BY_STACK: u16 = 128;
+    /// The client's [position](crate::sequence) is known.
+    pub const CLIENT_POSITION: u16 = 1 << 8;
+    /// The server's position is known.
+    pub const SERVER_POSITION: u16 = 1 << 9;
+    /// The client of an open TCP connection has sent another SYN, and the server has sent nothing since.
+    pub const ASKED_AGAIN: u16 = 1 << 10;
+    /// The client has sent a TCP reset. [`RST`] is set, too.
+    pub const CLIENT_RST: u16 = 1 << 11;
+    /// The server has sent a TCP reset. [`RST`] is set, too.
+    pub const SERVER_RST: u16 = 1 << 12;
+    /// For [`super::CtKind::Direct`]: the first packet did not open a connection, so its sender may be the server.
+    pub const PICKED_UP: u16 = 1 << 13;
     /// Both sides have sent a FIN.
     pub const CLOSED: u16 = CLIENT_FIN | SERVER_FIN;
 }
@@ -156,11 +171,85 @@ pub const fn idle_timeout(protocol: u8, state: u16) -> u32 {
 /// `nf_conntrack` since Linux 5.0).
 const STREAM: u32 = 2;
 
-impl CtEntry {
-    /// Whether the entry is for UDP packets that are not a stream yet.
+/// Whether a connection with these bits of [`state`] was reset, or closed by both sides.
+#[inline(always)]
+pub const fn has_ended(state: u16) -> bool {
+    state & state::RST != 0 || state & state::CLOSED == state::CLOSED
+}
+
+/// Whether it has ended, or the client has closed it with direct server return. Then a SYN begins another connection.
+#[inline(always)]
+pub const fn is_over(state: u16) -> bool {
+    has_ended(state) || state & (state::FIN | state::CLOSED) == state::FIN
+}
+
+/// What decides how long an entry is kept.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Activity {
+    /// IP protocol.
+    pub protocol: u8,
+    /// Bits of [`state`].
+    pub state: u16,
+    /// When the first packet passed, in seconds; it matters only for protocols without a handshake.
+    pub created: u32,
+    /// When the last one passed.
+    pub last_seen: u32,
+}
+
+impl Activity {
+    /// Seconds since the last packet. The clock of another CPU may be a second behind, which is not an age.
     #[inline(always)]
-    const fn is_short(&self, protocol: u8) -> bool {
-        protocol == proto::UDP && self.last_seen.wrapping_sub(self.created) < STREAM
+    pub const fn idle(&self, now: u32) -> u32 {
+        now.saturating_sub(self.last_seen)
+    }
+
+    /// Whether the packets are not a stream yet, for a protocol without a handshake.
+    #[inline(always)]
+    const fn is_short(&self) -> bool {
+        self.last_seen.wrapping_sub(self.created) < STREAM
+    }
+
+    /// Whether there was a real exchange: a complete handshake, or a stream with replies. `nf_conntrack` calls that "assured".
+    #[inline(always)]
+    pub const fn is_assured(&self) -> bool {
+        let is_begun = if proto::has_handshake(self.protocol) {
+            self.state & state::OPENING == 0
+        } else {
+            !self.is_short()
+        };
+        is_begun && self.state & state::REPLIED != 0
+    }
+
+    /// Whether the entry has expired at `now` (seconds), so that another connection may replace it.
+    #[inline(always)]
+    pub const fn expired(&self, now: u32) -> bool {
+        let state = if self.protocol == proto::UDP && self.is_short() { 0 } else { self.state };
+        self.idle(now) > idle_timeout(self.protocol, state)
+    }
+}
+
+impl CtEntry {
+    /// A new entry, with the state of a connection that is being opened.
+    #[inline(always)]
+    pub const fn opening(owner: Owner, now: u32) -> Self {
+        let (addr, state) = (Addr { words: [0; 4] }, state::OPENING);
+        Self {
+            addr,
+            port: 0,
+            state,
+            last_seen: now,
+            backend: 0,
+            service: 0,
+            created: now,
+            other_port: 0,
+            owner,
+        }
+    }
+
+    /// Its state and times.
+    #[inline(always)]
+    pub const fn activity(&self, protocol: u8) -> Activity {
+        Activity { protocol, state: self.state, created: self.created, last_seen: self.last_seen }
     }
 
     /// The port of the other side after translation, if it is `port` before.
@@ -172,23 +261,34 @@ impl CtEntry {
     /// Whether the entry has expired at `now` (seconds), so that another connection may replace it.
     #[inline(always)]
     pub const fn expired(&self, protocol: u8, now: u32) -> bool {
-        let state = if self.is_short(protocol) { 0 } else { self.state };
-        now.wrapping_sub(self.last_seen) > idle_timeout(protocol, state) && now > self.last_seen
+        self.activity(protocol).expired(now)
     }
 
-    /// Whether the connection was reset, or closed by both sides.
+    /// See [`has_ended`].
     #[inline(always)]
     pub const fn has_ended(&self) -> bool {
-        self.state & state::RST != 0 || self.state & state::CLOSED == state::CLOSED
+        has_ended(self.state)
+    }
+
+    /// See [`is_over`].
+    #[inline(always)]
+    pub const fn is_over(&self) -> bool {
+        is_over(self.state)
     }
 
     /// Whether a packet with these TCP flags, between client and backend, belongs to another connection, which the client has opened
     /// without NAT from the port of this one. Through the Service, its SYN would have opened this one again.
     #[inline(always)]
     pub const fn is_followed_by(&self, tcp: u8) -> bool {
-        // For the client's SYN one FIN suffices: of two that pass on different CPUs at once, only one may be recorded.
-        let is_ending = self.state & state::FIN != 0 && tcp & tcp_flags::ACK == 0;
-        (self.has_ended() || is_ending) && tcp & tcp_flags::SYN != 0
+        self.is_over() && tcp & tcp_flags::SYN != 0
+    }
+
+    /// Whether the connection is open, so that it keeps its backend although the client sends a SYN. If the server does not answer that
+    /// one, the next SYN is a new connection.
+    #[inline(always)]
+    pub const fn ignores_syn(&self) -> bool {
+        self.state & (state::REPLIED | state::OPENING | state::ASKED_AGAIN) == state::REPLIED
+            && !self.is_over()
     }
 
     /// Whether another connection may take over the port for SNAT at `now` (seconds). A closed one keeps it for a moment,
@@ -206,10 +306,13 @@ impl CtEntry {
         now.wrapping_sub(self.last_seen) as i32 > seconds as i32
     }
 
-    /// Records a packet with these TCP flags.
+    /// Whether another connection may take over the port if few are free: it has had no real exchange, and has been silent for longer
+    /// than resolvers wait for an answer, or for a shorter time after a datagram's answer.
     #[inline(always)]
-    pub const fn record(&mut self, protocol: u8, tcp: u8, sender: Sender, now: u32) {
-        self.set(Self::next_state(self.state, protocol, tcp, sender), now);
+    pub const fn yields_port(&self, protocol: u8, now: u32) -> bool {
+        let activity = self.activity(protocol);
+        let is_answered = !proto::has_handshake(protocol) && self.state & state::REPLIED != 0;
+        !activity.is_assured() && activity.idle(now) > if is_answered { 2 } else { 5 }
     }
 
     /// Sets state and time, as [`Self::touch`].
@@ -230,7 +333,8 @@ impl CtEntry {
         }
     }
 
-    /// The state bits after a packet with these TCP flags, or their equivalent ([`crate::sctp::as_tcp_flags`]).
+    /// The state bits after a packet with these TCP flags, or their equivalent ([`crate::sctp::as_tcp_flags`]), if they count
+    /// ([`crate::sequence`]).
     #[inline(always)]
     pub const fn next_state(old: u16, protocol: u8, tcp: u8, sender: Sender) -> u16 {
         let (replied, fin) = match sender {
@@ -330,6 +434,19 @@ mod tests {
         let opening = at(state::REPLIED | state::OPENING);
         assert!(!opening.releases_port(220) && opening.releases_port(221));
         assert!(!closed.releases_port(99), "the clock of another processor may be a second behind");
+    }
+
+    #[test]
+    fn only_entries_without_a_real_exchange_yield_their_port() {
+        let at = |state, created| CtEntry { state, created, last_seen: 100, ..CtEntry::default() };
+        let asked = at(state::OPENING, 100);
+        for protocol in [proto::UDP, proto::TCP, proto::ICMP] {
+            assert!(!asked.yields_port(protocol, 105) && asked.yields_port(protocol, 106));
+        }
+        let answered = |created| at(state::OPENING | state::REPLIED, created);
+        assert!(!answered(99).yields_port(proto::UDP, 102) && answered(99).yields_port(proto::UDP, 103));
+        assert!(!answered(98).yields_port(proto::UDP, 200), "a stream");
+        assert!(!at(state::REPLIED, 100).yields_port(proto::TCP, 50_000));
     }
 
     #[test]

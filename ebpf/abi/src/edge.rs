@@ -1,8 +1,8 @@
 //! Who talks to whom: connections by client and server, and single events.
 
 use crate::Addr;
+use crate::conntrack::tcp_flags::{ACK, SYN};
 use crate::packet::Tuple;
-use crate::policy::{FIRST_CLIENT_PORT, Position};
 
 /// Key of `EDGES`: the connections of one client address to one server.
 ///
@@ -93,14 +93,11 @@ impl Event {
         self.kind == EventKind::Failed as u8 || self.reason != 0
     }
 
-    /// Sets the connection that a dropped packet belongs to. The side that opened it is the client, as far as the packet
-    /// shows that; otherwise the sender is.
+    /// Sets the connection that a dropped packet belongs to. The sender is the client, unless the packet `is_reply` by
+    /// the connection's flow, or accepts a connection.
     #[inline(always)]
-    pub const fn set_packet(&mut self, packet: &Tuple, tcp: u8) {
-        let is_reply = !matches!(Position::of(packet, tcp), Position::First)
-            && u16::from_be(packet.sport) < FIRST_CLIENT_PORT
-            && u16::from_be(packet.dport) >= FIRST_CLIENT_PORT;
-        if is_reply {
+    pub const fn set_packet(&mut self, packet: &Tuple, tcp: u8, is_reply: bool) {
+        if is_reply || tcp & (SYN | ACK) == SYN | ACK {
             (self.edge.client, self.edge.server) = (packet.dst, packet.src);
             (self.client_port, self.edge.port) = (packet.dport, packet.sport);
         } else {
@@ -142,7 +139,7 @@ impl EventKind {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::conntrack::tcp_flags::{ACK, RST, SYN};
+    use crate::conntrack::tcp_flags::RST;
     use crate::proto;
 
     fn addr(last: u32) -> Addr {
@@ -156,9 +153,9 @@ mod tests {
 
     #[test]
     fn client_of_a_dropped_packet_is_the_side_that_opened_the_connection() {
-        let dropped = |packet, tcp| {
+        let dropped = |packet, tcp, is_known_reply| {
             let mut event = Event::default();
-            event.set_packet(&packet, tcp);
+            event.set_packet(&packet, tcp, is_known_reply);
             (event.edge.client, event.client_port, event.edge.server, event.edge.port)
         };
         let (first, second) = (addr(1), addr(2));
@@ -166,16 +163,16 @@ mod tests {
             (40_000, 80, SYN, false),
             (40_000, 80, ACK, false),
             (80, 40_000, SYN | ACK, true),
-            (80, 40_000, RST, true),
+            (80, 40_000, RST, false),
             (80, 40_000, SYN, false),
-            (40_000, 50_000, ACK, false),
+            (40_000, 50_000, SYN | ACK, true),
             (80, 8080, ACK, false),
         ] {
             let (from, to) = (u16::to_be(sport), u16::to_be(dport));
             let desired = if is_reply { (second, to, first, from) } else { (first, from, second, to) };
-            assert_eq!(dropped(packet(proto::TCP, sport, dport), tcp), desired, "{sport} to {dport}");
+            assert_eq!(dropped(packet(proto::TCP, sport, dport), tcp, false), desired, "{sport} to {dport}");
         }
-        assert_eq!(dropped(packet(proto::UDP, 53, 40_000), 0).0, second, "an answer");
+        assert_eq!(dropped(packet(proto::UDP, 50_000, 53), 0, true).0, second, "an answer");
     }
 
     #[test]

@@ -35,7 +35,9 @@ pub mod reject6;
 pub mod remote;
 pub mod sctp;
 pub mod segment;
+pub mod sequence;
 pub mod service;
+pub mod share;
 pub mod snat;
 pub mod socket;
 pub mod stream;
@@ -47,11 +49,12 @@ pub use conntrack::{CtEntry, CtKey, CtKind};
 pub use edge::{Edge, EdgeKey, Event, EventKind};
 pub use fragment::HeldFragment;
 pub use pod::{DropCount, DropKey, DropReason, LocalEndpoint, PodRecord, Traffic};
-pub use policy::{Flow, FlowKey, PodPolicies, PolicyState, VerdictKey};
+pub use policy::{Flow, FlowKey, KeptFlow, PodPolicies, PolicyState, VerdictKey};
 pub use pool::{PoolAddress, Sighting};
 pub use remote::Remote;
 pub use service::{Affinity, AffinityKey, Backend, NodeAddr, Range, Service, ServiceKey, SlotKey};
-pub use socket::{Frontend, SocketKey, StickyBackend, TcpPeer};
+pub use share::{Account, Allowance, Owner, Shared, Usage};
+pub use socket::{Frontend, SocketKey, SocketPeer};
 pub use stream::Stream;
 
 /// Version of the types and sizes of maps; part of the path of all pins.
@@ -130,13 +133,15 @@ plain! {
     SlotKey = 12,
     Backend = 28,
     AffinityKey = 20,
-    Affinity = 8,
+    Affinity = 12,
     NodeAddr = 8,
     Range = 20,
-    SocketKey = 32,
+    SocketKey = 16,
     Frontend = 24,
-    TcpPeer = 56,
-    StickyBackend = 8,
+    SocketPeer = 48,
+    Account = 4,
+    Usage = 16,
+    Allowance = 8,
     CtKey = 40,
     CtEntry = 40,
     LocalEndpoint = 16,
@@ -153,6 +158,7 @@ plain! {
     PolicyState = 8,
     FlowKey = 40,
     Flow = 16,
+    KeptFlow = 20,
     EdgeKey = 40,
     Edge = 72,
     Event = 88,
@@ -167,6 +173,7 @@ plain! {
     PoolAddress = 16,
     Sighting = 28,
     Remote = 40,
+    remote::Substitutes = 64,
     pool::Mark = 16,
     neighbor::Arp = 28,
     neighbor::Discovery = 64,

@@ -12,22 +12,20 @@ pub const SLOTS: u32 = 262_144;
 pub const BACKENDS: u32 = 262_144;
 /// `LOCAL_BACKENDS`: those of them that are pods of this node.
 pub const LOCAL_BACKENDS: u32 = 16_384;
-/// `AFFINITY`: (Service port, client) pairs.
-pub const AFFINITY: u32 = 16_384;
+/// `AFFINITIES`: (Service port, client) pairs.
+pub const AFFINITIES: u32 = 65_536;
+/// `SUBSTITUTES`: Service ports with many endpoints, of which some are excluded.
+pub const SUBSTITUTES: u32 = 4_096;
 /// `RANGES`: source ranges of Services that have them.
 pub const RANGES: u32 = 16_384;
 /// `NODE_ADDRS`: the node's own addresses.
 pub const NODE_ADDRS: u32 = 1_024;
 /// `UPLINKS`: the node's interfaces to networks outside the cluster.
 pub const UPLINKS: u32 = 1_024;
-/// `UDP_REVERSE`: (socket, backend) pairs.
-pub const UDP_REVERSE: u32 = 16_384;
-/// `UDP_STICKY`: (socket, Service) pairs of unconnected sockets.
-pub const UDP_STICKY: u32 = 8_192;
-/// `TCP_PEERS`: connections whose `getpeername` shows the Service; a power of two.
-pub const TCP_PEERS: u32 = 32_768;
+/// `SOCKETS`: (socket, front end) pairs; 2 MiB empty.
+pub const SOCKETS: u32 = 131_072;
 /// `CONNTRACK`: two entries a connection for DNAT, and two for SNAT; 4 MiB empty, about 52 MiB full. Programs and agents
-/// work with any size, so it does not belong to the layout: a table of version 0.1.0 has half of this, and stays pinned.
+/// work with any size, so it does not belong to the layout: a pinned table keeps its size.
 pub const CONNTRACK: u32 = 262_144;
 /// `FRAGMENTS`: datagrams with later fragments, one to four entries each.
 pub const FRAGMENTS: u32 = 4_096;
@@ -50,8 +48,12 @@ pub const PEER_CLASSES: u32 = 131_072;
 pub const BLOCK_CLASSES: u32 = 16_384;
 /// `VERDICTS`: (rule set, class, protocol, ports).
 pub const VERDICTS: u32 = 262_144;
-/// `POLICY_FLOWS`: connections of pods with policies; about 4 MiB.
-pub const POLICY_FLOWS: u32 = 32_768;
+/// `FLOWS`: connections of pods with policies; 2 MiB empty.
+pub const FLOWS: u32 = 131_072;
+/// `POLICY_FLOWS`: those of them that have ended, or exceed their pod's share; about 2 MiB.
+pub const POLICY_FLOWS: u32 = 16_384;
+/// `USAGE` and `ALLOWANCES`: (table, owner) pairs.
+pub const ACCOUNTS: u32 = 8_192;
 /// `NODES`: addresses of all nodes; for 4,096 with four each.
 pub const NODES: u32 = 16_384;
 /// `POD_RANGES`: pod CIDRs that were added to the cluster.

@@ -112,6 +112,14 @@ pub struct L4Start {
     pub d: u16,
 }
 
+impl L4Start {
+    /// For TCP: the sequence number, in machine order.
+    #[inline(always)]
+    pub const fn sequence_number(&self) -> u32 {
+        (u16::from_be(self.c) as u32) << 16 | u16::from_be(self.d) as u32
+    }
+}
+
 /// ICMP type of an echo reply (RFC 792).
 pub const ICMP_ECHO_REPLY: u8 = 0;
 /// ICMP type of "destination unreachable" (RFC 792).

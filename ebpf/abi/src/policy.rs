@@ -5,10 +5,10 @@
 //! agent finds what it would write. The programs look up a verdict when a connection begins, and keep it with the
 //! connection.
 
-use crate::conntrack::{idle_timeout, state, tcp_flags};
+use crate::conntrack::{Activity, CtEntry, Sender, has_ended, state, tcp_flags};
 use crate::ipv6::{ICMP6_ECHO, is_link_local};
 use crate::packet::{ICMP_ECHO, ICMP_PARAMETER, ICMP_TIME_EXCEEDED, ICMP_UNREACHABLE, Tuple};
-use crate::{Addr, proto};
+use crate::{Addr, Owner, proto};
 
 /// Value of `POD_POLICIES`, whose key is the index of the host's side of a pod's veth pair: the pod's rule sets.
 #[repr(C)]
@@ -173,7 +173,7 @@ pub const fn is_on_link(addr: &Addr) -> bool {
     is_link_local(addr) || addr.is_zero() || matches!(addr.as_v4(), Some(0))
 }
 
-/// Key of `POLICY_FLOWS`: a connection, seen from the pod whose policies allowed it.
+/// Key of `FLOWS` and `POLICY_FLOWS`: a connection, seen from the pod whose policies allowed it.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FlowKey {
@@ -191,9 +191,6 @@ pub struct FlowKey {
     pub pad: [u8; 3],
 }
 
-/// The lowest port that Linux gives to clients (`net.ipv4.ip_local_port_range`). Few servers listen on higher ones.
-pub(crate) const FIRST_CLIENT_PORT: u16 = 32_768;
-
 impl FlowKey {
     /// The key of a packet that this side sent.
     #[inline(always)]
@@ -204,23 +201,6 @@ impl FlowKey {
             Opener::Peer => (destination, source),
         };
         Self { pod: *pod, peer: *peer, pod_port, peer_port, proto: tuple.proto, pad: [0; 3] }
-    }
-
-    /// The side that opened the connection of a packet without a flow: the table has lost it, or no policy applied to
-    /// the pod when it began. If the packet does not show the side, the ports do, unless both or neither are in the
-    /// range for clients. The sender chooses its port, so this is no proof that the other side has opened anything.
-    #[inline(always)]
-    pub const fn likely_opener(&self, position: Position, sender: Opener) -> Option<Opener> {
-        if !matches!(position, Position::Later) {
-            return Some(sender);
-        }
-        let pod = u16::from_be(self.pod_port) >= FIRST_CLIENT_PORT;
-        let peer = u16::from_be(self.peer_port) >= FIRST_CLIENT_PORT;
-        match (pod, peer) {
-            (true, false) => Some(Opener::Pod),
-            (false, true) => Some(Opener::Peer),
-            _ => None,
-        }
     }
 
     /// The key of the verdict for this connection if this side opened it, in a rule set and for a class of the peer.
@@ -236,8 +216,19 @@ impl FlowKey {
     }
 }
 
-/// Value of `POLICY_FLOWS`: an allowed connection. Its times and state tell replies from new connections, for protocols
-/// without a handshake; they are not kept for the others.
+/// Value of `FLOWS`: an allowed connection that has not ended.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct KeptFlow {
+    /// The connection.
+    pub flow: Flow,
+    /// The pod whose policies have allowed it.
+    pub owner: Owner,
+    /// Always zero.
+    pub pad: u16,
+}
+
+/// Value of `POLICY_FLOWS`: an allowed connection.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Flow {
@@ -247,7 +238,7 @@ pub struct Flow {
     pub last_seen: u32,
     /// When it began.
     pub created: u32,
-    /// [`state::REPLIED`] or zero.
+    /// Bits of [`state`], by the flags of its packets.
     pub state: u16,
     /// An [`Opener`].
     pub opener: u8,
@@ -256,14 +247,34 @@ pub struct Flow {
 }
 
 impl Flow {
-    /// The flow of a connection that the rules allow at this [`PolicyState::epoch`] and that this side opened. `known`
-    /// is its entry before.
+    /// The flow of a connection that this side opened, from a packet at this position on.
     #[inline(always)]
-    pub const fn allowed(known: Option<Self>, opener: Opener, epoch: u32, now: u32) -> Self {
-        match known {
-            Some(flow) if flow.opener == opener as u8 => Self { epoch, ..flow },
-            _ => Self { epoch, last_seen: now, created: now, state: 0, opener: opener as u8, pad: 0 },
-        }
+    pub const fn new(opener: Opener, position: Position, epoch: u32, now: u32) -> Self {
+        let state = if matches!(position, Position::Later) { state::REPLIED } else { state::OPENING };
+        Self { epoch, last_seen: now, created: now, state, opener: opener as u8, pad: 0 }
+    }
+
+    /// Its state and times.
+    #[inline(always)]
+    pub const fn activity(&self, protocol: u8) -> Activity {
+        Activity { protocol, state: self.state, created: self.created, last_seen: self.last_seen }
+    }
+
+    /// Whether both are the same. (Without `==`, as [`Addr::is`].)
+    #[inline(always)]
+    pub const fn is(&self, other: &Self) -> bool {
+        let rest = (self.state ^ other.state) as u32 | (self.opener ^ other.opener) as u32;
+        (self.epoch ^ other.epoch)
+            | (self.last_seen ^ other.last_seen)
+            | (self.created ^ other.created)
+            | rest
+            == 0
+    }
+
+    /// Whether it was reset, or closed by both sides.
+    #[inline(always)]
+    pub const fn has_ended(&self) -> bool {
+        has_ended(self.state)
     }
 
     /// Whether the connection is allowed if this side opened it; otherwise its rules must be looked up.
@@ -279,7 +290,7 @@ impl Flow {
         let is_new = match position {
             Position::First => true,
             Position::Later => false,
-            Position::Unknown => self.expired(protocol, now),
+            Position::Unknown => self.activity(protocol).expired(now),
         };
         if is_new {
             sender
@@ -290,26 +301,22 @@ impl Flow {
         }
     }
 
-    /// Whether it has ended, so that packets of the side that did not open it are not replies any more.
+    /// Records a packet with these TCP flags. Sequence numbers are not checked, so data after the end shows that a flag was a stray one.
+    /// Writes only what changes: other CPUs read the flow, too.
     #[inline(always)]
-    pub const fn expired(&self, protocol: u8, now: u32) -> bool {
-        let is_short = protocol == proto::UDP && self.last_seen.wrapping_sub(self.created) < 2;
-        let state = if is_short { 0 } else { self.state };
-        now.wrapping_sub(self.last_seen) > idle_timeout(protocol, state) && now > self.last_seen
-    }
-
-    /// Records a packet. Writes only what changes: other CPUs read the flow, too.
-    #[inline(always)]
-    pub const fn record(&mut self, is_reply: bool, now: u32) {
+    pub const fn record(&mut self, protocol: u8, tcp: u8, has_data: bool, sender: Sender, now: u32) {
         if self.last_seen != now {
             self.last_seen = now;
         }
-        if is_reply && self.state & state::REPLIED == 0 {
-            self.state |= state::REPLIED;
+        let mut old = self.state;
+        if has_data && tcp & (tcp_flags::SYN | tcp_flags::FIN) == 0 && has_ended(old) {
+            // It may also be a repetition, after which no FIN follows. So it counts as half-closed.
+            old = old & !(state::RST | state::SERVER_FIN)
+                | if old & state::FIN == 0 { 0 } else { state::CLIENT_FIN };
+        }
+        let new = CtEntry::next_state(old, protocol, tcp, sender);
+        if self.state != new {
+            self.state = new;
         }
     }
 }
-
-#[cfg(test)]
-#[path = "policy_tests.rs"]
-mod tests;

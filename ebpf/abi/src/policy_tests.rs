@@ -52,24 +52,8 @@ fn packets_that_open_connections_are_recognized() {
 }
 
 #[test]
-fn ports_show_the_opener_of_an_unknown_connection() {
-    let opener =
-        |tuple: &Tuple, position, sender| FlowKey::new(tuple, sender).likely_opener(position, sender);
-    let request = packet(proto::TCP, CLIENT, 8080);
-    for (sent, sender) in [(request, Opener::Peer), (reply(&request), Opener::Pod)] {
-        assert_eq!(opener(&sent, Position::Later, sender), Some(Opener::Peer), "the pod is the server");
-        assert_eq!(opener(&sent, Position::Later, sender.other()), Some(Opener::Pod));
-        assert_eq!(opener(&sent, Position::First, sender), Some(sender));
-        assert_eq!(opener(&sent, Position::Unknown, sender), Some(sender), "not a reply without a request");
-    }
-    for (sport, dport) in [(CLIENT, 50_051), (179, 8080)] {
-        assert_eq!(opener(&packet(proto::TCP, sport, dport), Position::Later, Opener::Pod), None);
-    }
-}
-
-#[test]
 fn other_side_needs_rules_for_its_own_connections() {
-    let flow = Flow::allowed(None, Opener::Pod, 7, 100);
+    let flow = Flow::new(Opener::Pod, Position::Unknown, 7, 100);
     let opener = |position, sender, now| flow.opener_of(position, sender, proto::UDP, now);
     assert_eq!(opener(Position::Later, Opener::Peer, 100_000), Opener::Pod, "a reply of any age");
     assert_eq!(opener(Position::First, Opener::Peer, 100), Opener::Peer);
@@ -80,25 +64,34 @@ fn other_side_needs_rules_for_its_own_connections() {
 
 #[test]
 fn changed_rules_apply_to_known_flows() {
-    let flow = Flow::allowed(None, Opener::Pod, 7, 100);
+    let flow = Flow::new(Opener::Pod, Position::Unknown, 7, 100);
     assert!(flow.is_current(Opener::Pod, 7));
     assert!(!flow.is_current(Opener::Pod, 8) && !flow.is_current(Opener::Peer, 7));
-    let mut stream = flow;
-    stream.record(true, 110);
-    let confirmed = Flow::allowed(Some(stream), Opener::Pod, 8, 115);
-    assert_eq!(confirmed, Flow { epoch: 8, ..stream }, "the connection continues");
-    assert_eq!(Flow::allowed(Some(stream), Opener::Peer, 8, 115).created, 115, "another one begins");
 }
 
 #[test]
 fn flows_expire_like_connections_with_nat() {
-    let mut flow = Flow::allowed(None, Opener::Pod, 7, 100);
-    assert!(!flow.expired(proto::UDP, 130) && flow.expired(proto::UDP, 131));
-    flow.record(true, 101);
-    assert!(flow.expired(proto::UDP, 132), "a request with its reply is not a stream");
-    flow.record(false, 110);
-    assert!(!flow.expired(proto::UDP, 230) && flow.expired(proto::UDP, 231));
-    assert!(!flow.expired(proto::UDP, 109), "the clock of another processor may be behind");
+    let mut flow = Flow::new(Opener::Pod, Position::Unknown, 7, 100);
+    let expired = |flow: Flow, now| flow.activity(proto::UDP).expired(now);
+    assert!(!expired(flow, 130) && expired(flow, 131));
+    flow.record(proto::UDP, 0, false, Sender::Server, 101);
+    assert!(expired(flow, 132), "a request with its reply is not a stream");
+    flow.record(proto::UDP, 0, false, Sender::Client, 110);
+    assert!(!expired(flow, 230) && expired(flow, 231));
+    assert!(!expired(flow, 109), "the clock of another processor may be behind");
+}
+
+#[test]
+fn data_shows_that_a_flow_has_not_ended() {
+    use tcp_flags::{ACK, FIN, RST};
+    for end in [&[(Sender::Client, RST)][..], &[(Sender::Client, FIN), (Sender::Server, FIN)]] {
+        let mut flow = Flow::new(Opener::Pod, Position::Later, 7, 100);
+        end.iter().for_each(|(sender, flags)| flow.record(proto::TCP, *flags, false, *sender, 100));
+        flow.record(proto::TCP, ACK, false, Sender::Client, 100);
+        assert!(flow.has_ended(), "{end:?}");
+        flow.record(proto::TCP, ACK, true, Sender::Client, 100);
+        assert!(!flow.has_ended() && !flow.activity(proto::TCP).expired(3700), "{end:?}");
+    }
 }
 
 #[test]

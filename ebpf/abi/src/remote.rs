@@ -16,8 +16,27 @@ pub const DOUBT_INTERVAL: u64 = 250_000_000;
 pub const QUERY_PORT: u16 = 0;
 /// Number of further backends that are drawn when the selected one is excluded.
 const DRAWS: u32 = 4;
-/// Number of slots that are looked at in all. Those after the draws are consecutive, so that no backend of a small Service is missed.
-pub const ALTERNATIVES: u32 = DRAWS + 12;
+/// Number of consecutive slots that are looked at after the draws, so that no backend of a small Service is missed.
+pub const CONSECUTIVE: u32 = 12;
+/// Number of slots that are looked at in all.
+pub const ALTERNATIVES: u32 = DRAWS + CONSECUTIVE;
+
+/// Value of `SUBSTITUTES`, whose key is a [`crate::Service::id`]: backends for the case that all [`ALTERNATIVES`] are excluded, too. While
+/// there are exclusions, the agent lists them for each Service with more than [`CONSECUTIVE`] slots.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Substitutes(pub [u32; Self::COUNT as usize]);
+
+impl Substitutes {
+    /// Number of keys of `BACKENDS` in a list. They repeat if fewer backends are left.
+    pub const COUNT: u32 = 16;
+
+    /// The backend for an attempt; `word` is as for [`alternative`].
+    #[inline(always)]
+    pub const fn get(&self, word: u32, attempt: u32) -> u32 {
+        self.0[(word.wrapping_add(attempt) % Self::COUNT) as usize]
+    }
+}
 
 /// Value of `REMOTES`, whose key is a network.
 #[repr(C)]

@@ -149,11 +149,11 @@ pub mod backend_flags {
     pub const NEVER_EXCLUDED: u16 = 2;
 }
 
-/// Key of `AFFINITY`: a client of a Service port.
+/// Key of `AFFINITIES`: a client of a Service port.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct AffinityKey {
-    /// The client's address, for per-packet DNAT. Socket hooks do not know it: they use the cookie of the client's
+    /// The client's address. Socket hooks do not know it, so the node and its pods have the cookie of their
     /// network namespace in the first two words and [`AffinityKey::NETNS`] in the last.
     pub client: Addr,
     /// [`Service::id`].
@@ -172,7 +172,7 @@ impl AffinityKey {
     }
 }
 
-/// Value of `AFFINITY`.
+/// Value of `AFFINITIES`.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Affinity {
@@ -180,6 +180,8 @@ pub struct Affinity {
     pub backend: u32,
     /// When a connection last used it, in seconds of `CLOCK_MONOTONIC`.
     pub last_seen: u32,
+    /// [`Service::affinity_seconds`] at that time, by which the agent removes the entry.
+    pub seconds: u32,
 }
 
 impl Affinity {
@@ -301,7 +303,7 @@ mod tests {
 
     #[test]
     fn affinity_expires_after_the_last_connection() {
-        let kept = Affinity { backend: 7, last_seen: 100 };
+        let kept = Affinity { backend: 7, last_seen: 100, seconds: 0 };
         assert!(kept.holds(10, 110) && !kept.holds(10, 111));
         assert!(kept.holds(10, 99), "a clock that is read on another processor is a little behind");
         assert!(!kept.holds(0, 100));

@@ -1,31 +1,24 @@
-//! State of the socket hooks: the Service's address that a socket connected to.
+//! State of the socket hooks: the backends that a socket reaches through Services. It lasts as long as the socket.
 
-use crate::{Addr, limits};
+use crate::Addr;
+use crate::share::Owner;
 
-/// Key of `UDP_REVERSE` (with the backend's address) and of `UDP_STICKY` (with the Service's address); part of
-/// `TCP_PEERS`.
+/// Key of `SOCKETS`: one of the backends of a socket. Their indexes have no gaps, so that all are found when the socket is closed.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SocketKey {
     /// The socket's cookie (`bpf_get_socket_cookie`): unique until reboot.
     pub cookie: u64,
-    /// The peer's address.
-    pub addr: Addr,
-    /// The peer's port, network byte order.
-    pub port: u16,
-    /// Always zero.
-    pub pad: [u16; 3],
+    /// Zero for TCP. For UDP, less than [`Self::PEERS`].
+    pub index: u64,
 }
 
 impl SocketKey {
-    /// The key for one peer of a socket; `port` is in network byte order.
-    #[inline(always)]
-    pub const fn new(cookie: u64, addr: Addr, port: u16) -> Self {
-        Self { cookie, addr, port, pad: [0; 3] }
-    }
+    /// The number of front ends that one UDP socket can use at the same time. A further one replaces another.
+    pub const PEERS: u64 = 64;
 }
 
-/// Value of `UDP_REVERSE`, and part of `TCP_PEERS`: the front end that the application connected to.
+/// The address that an application has used for a Service.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Frontend {
@@ -43,46 +36,34 @@ pub struct Frontend {
 pub mod frontend_flags {
     /// The packets of the socket are translated, so its own peer is the front end, not the backend.
     pub const BY_PACKET: u16 = 1;
+    /// The protocol is UDP, not TCP.
+    pub const UDP: u16 = 2;
+    /// The socket has since used another address for the same backend, which answers show instead.
+    pub const SUPERSEDED: u16 = 4;
+    /// The agent has converted the entry from an older version, so the socket may be closed already.
+    pub const CONVERTED: u16 = 8;
 }
 
-impl Frontend {
-    /// The front end at an address and port (network byte order) that a socket hook has replaced.
-    #[inline(always)]
-    pub const fn new(addr: Addr, port: u16, service: u32) -> Self {
-        Self { addr, port, flags: 0, service }
-    }
-}
-
-/// Value of `TCP_PEERS`, whose key is [`TcpPeer::index`]: the backend of a TCP socket, and the front end that it
-/// connected to.
-///
-/// An array and not an LRU map, since every connection writes to it: that takes a tenth of the time. An entry is
-/// overwritten after about as many later connections as the array has elements.
+/// Value of `SOCKETS`: a backend of a socket, and the front end at which the socket reaches it.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct TcpPeer {
-    /// The socket and the backend's address; all zero in an unused element.
-    pub peer: SocketKey,
-    /// The front end that the application connected to.
+pub struct SocketPeer {
+    /// The backend's address.
+    pub addr: Addr,
+    /// The backend's port, network byte order.
+    pub port: u16,
+    /// The pod or node that has the socket.
+    pub owner: Owner,
+    /// The backend's key in `BACKENDS`.
+    pub backend: u32,
+    /// What the application has asked for.
     pub frontend: Frontend,
 }
 
-impl TcpPeer {
-    /// The index for a socket's cookie: cookies are sequential.
+impl SocketPeer {
+    /// Whether the backend has this address and port.
     #[inline(always)]
-    pub const fn index(cookie: u64) -> u32 {
-        cookie as u32 % limits::TCP_PEERS
+    pub const fn is_at(&self, addr: &Addr, port: u16) -> bool {
+        self.port == port && self.addr.is(addr)
     }
-}
-
-const _: () = assert!(limits::TCP_PEERS.is_power_of_two());
-
-/// Value of `UDP_STICKY`: an unconnected UDP socket keeps its backend while that exists, as a flow does with conntrack.
-#[repr(C)]
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct StickyBackend {
-    /// The backend's key in `BACKENDS`.
-    pub backend: u32,
-    /// The [`crate::Service::id`] that it was selected for; the entry is invalid if `BACKENDS` has another value.
-    pub service: u32,
 }

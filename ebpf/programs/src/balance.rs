@@ -1,16 +1,17 @@
 //! Load balancing: selects a backend for a new connection to a Service. All hooks use this one function.
 
-use aya_ebpf::bindings::{BPF_ANY, BPF_NOEXIST};
 use aya_ebpf::helpers::bpf_get_prandom_u32;
 use aya_ebpf::maps::lpm_trie::Key;
 use skep_abi::addr::V4_MAPPED_WORD;
 use skep_abi::policy::is_on_link;
-use skep_abi::remote::{ALTERNATIVES, alternative};
+use skep_abi::remote::{ALTERNATIVES, Substitutes, alternative};
 use skep_abi::service::{Origin, backend_flags, client_hash, flags, select};
-use skep_abi::{Addr, Affinity, AffinityKey, Backend, Range, Service, ServiceKey, SlotKey};
+use skep_abi::{Addr, AffinityKey, Backend, Range, Service, ServiceKey, SlotKey};
 
-use crate::maps::{AFFINITY, BACKENDS, LOCAL_BACKENDS, NO_SNAT, NODE_ADDRS, NODES, RANGES, SERVICES, SLOTS};
-use crate::{remote, skb};
+use crate::maps::{
+    AFFINITIES, BACKENDS, LOCAL_BACKENDS, NO_SNAT, NODE_ADDRS, NODES, RANGES, SERVICES, SLOTS, SUBSTITUTES,
+};
+use crate::{affinity, remote, skb};
 
 /// Result of looking up an address.
 pub(crate) enum Selection {
@@ -39,7 +40,7 @@ pub(crate) struct SelectedBackend {
 pub(crate) trait Client {
     /// Whether it is in the cluster.
     fn origin(&self) -> Origin;
-    /// Key of its session affinity.
+    /// Key of its session affinity, the same in all hooks.
     fn key(&self) -> Addr;
     /// Its address, for source ranges; `None` where it is not known yet.
     fn addr(&self) -> Option<Addr>;
@@ -203,40 +204,40 @@ fn in_range(service: &Service, client: &impl Client) -> bool {
 #[inline(always)]
 fn try_select(service: &Service, client: &impl Client) -> Option<SelectedBackend> {
     let origin = client.origin();
-    let mut write = BPF_ANY;
-    if service.affinity_seconds != 0 {
-        let key = AffinityKey { client: client.key(), service: service.id };
-        let now = skb::now();
-        match AFFINITY.get_ptr_mut(&key) {
-            // SAFETY: an LRU element may be reused while it is read; then `BACKENDS` shows that the backend is not one
-            // of this Service. Two CPUs may write the time, and either value is right.
-            Some(kept) => unsafe {
-                if (*kept).holds(service.affinity_seconds, now)
-                    && let Some(chosen) = backend((*kept).backend, service.id)
-                    && (!service.only_local(origin) || chosen.backend.flags & backend_flags::LOCAL != 0)
-                {
-                    (*kept).last_seen = now;
-                    return Some(chosen);
-                }
-            },
-            None => write = BPF_NOEXIST,
-        }
+    if service.affinity_seconds == 0 {
+        return in_slot(service, origin, word(service, client));
     }
+    let key = AffinityKey { client: client.key(), service: service.id };
+    let Some(kept) = AFFINITIES.get_ptr_mut(&key) else {
+        if !affinity::admits(service.id) {
+            // Without an entry, the client keeps its backend as long as the Service has the same ones.
+            return in_slot(service, origin, client_hash(&key.client));
+        }
+        // If another connection of this client was faster, the next attempt uses its backend.
+        return in_slot(service, origin, word(service, client))
+            .filter(|chosen| affinity::add(&key, service, chosen.id) != 0);
+    };
+    // SAFETY: BPF_F_NO_PREALLOC: an element is freed only after a grace period. Two CPUs may write the time, and either value is right.
+    let (kept, now) = (unsafe { &mut *kept }, skb::now());
+    if kept.holds(service.affinity_seconds, now)
+        && let Some(chosen) = backend(kept.backend, service.id)
+        && (!service.only_local(origin) || chosen.backend.flags & backend_flags::LOCAL != 0)
+    {
+        (kept.last_seen, kept.seconds) = (now, service.affinity_seconds);
+        return Some(chosen);
+    }
+    in_slot(service, origin, word(service, client))
+        .inspect(|chosen| affinity::replace(&key, service, chosen.id))
+}
+
+/// The backend in the slot that a word selects.
+#[inline(always)]
+fn in_slot(service: &Service, origin: Origin, word: u32) -> Option<SelectedBackend> {
     let (first, count) = service.eligible(origin);
-    let index = first + select(word(service, client), count)?;
-    let slot = SlotKey { service: service.id, generation: service.generation, index };
+    let slot =
+        SlotKey { service: service.id, generation: service.generation, index: first + select(word, count)? };
     // SAFETY: as in `select_backend`.
-    let id = *unsafe { SLOTS.get(&slot) }?;
-    let chosen = backend(id, service.id)?;
-    if service.affinity_seconds != 0 {
-        let key = AffinityKey { client: client.key(), service: service.id };
-        let kept = Affinity { backend: id, last_seen: skb::now() };
-        // Another connection of this client has stored a backend in the meantime: the next attempt uses that one.
-        if AFFINITY.insert(&key, &kept, u64::from(write)).is_err() && write == BPF_NOEXIST {
-            return None;
-        }
-    }
-    Some(chosen)
+    backend(*unsafe { SLOTS.get(&slot) }?, service.id)
 }
 
 /// The number by which a slot is selected.
@@ -262,27 +263,53 @@ pub(crate) fn replace_excluded(
 ) {
     let Some(service) = front_end_at(addr, port, protocol) else { return };
     let ((first, count), word) = (service.eligible(client.origin()), word(service, client));
+    let is_replaced = service.id == chosen.backend.service
+        && (take_alternative(service, first, count, word, chosen) != 0 || take_substitute(word, chosen) != 0);
+    if is_replaced && service.affinity_seconds != 0 {
+        affinity::replace(&AffinityKey { client: client.key(), service: service.id }, service, chosen.id);
+    }
+}
+
+/// Looks for another backend in some of `count` slots. Returns 1 if it has replaced the chosen one.
+#[inline(never)]
+fn take_alternative(
+    service: &Service,
+    first: u32,
+    count: u32,
+    word: u32,
+    chosen: &mut SelectedBackend,
+) -> u32 {
     let mut slot = SlotKey { service: service.id, generation: service.generation, index: 0 };
     for attempt in 0..ALTERNATIVES {
-        let Some(index) = alternative(word, attempt, count) else { return };
+        let Some(index) = alternative(word, attempt, count) else { return 0 };
         slot.index = first + index;
         // SAFETY: as in `front_end_at`.
-        let Some(id) = (unsafe { SLOTS.get(&slot) }) else { return };
-        // SAFETY: as above.
-        let Some(other) = (unsafe { BACKENDS.get(id) }) else { return };
-        if other.service == chosen.backend.service && remote::admits(other) {
-            *chosen = SelectedBackend { id: *id, backend: *other };
-            if service.affinity_seconds != 0 {
-                let key = AffinityKey { client: client.key(), service: service.id };
-                let _ = AFFINITY.insert(
-                    &key,
-                    &Affinity { backend: *id, last_seen: skb::now() },
-                    u64::from(BPF_ANY),
-                );
-            }
-            return;
+        let Some(id) = (unsafe { SLOTS.get(&slot) }) else { return 0 };
+        if take(id, chosen) {
+            return 1;
         }
     }
+    0
+}
+
+/// The same among those that the agent has listed.
+#[inline(never)]
+fn take_substitute(word: u32, chosen: &mut SelectedBackend) -> u32 {
+    // SAFETY: as in `front_end_at`.
+    let Some(listed) = (unsafe { SUBSTITUTES.get(&chosen.backend.service) }) else { return 0 };
+    u32::from((0..Substitutes::COUNT).any(|attempt| take(&listed.get(word, attempt), chosen)))
+}
+
+/// Replaces the chosen backend by that with this number, if it belongs to the same Service and is not excluded.
+#[inline(always)]
+fn take(id: &u32, chosen: &mut SelectedBackend) -> bool {
+    // SAFETY: as in `front_end_at`.
+    let Some(other) = (unsafe { BACKENDS.get(id) }) else { return false };
+    let is_usable = other.service == chosen.backend.service && remote::admits(other);
+    if is_usable {
+        *chosen = SelectedBackend { id: *id, backend: *other };
+    }
+    is_usable
 }
 
 /// Whether a client keeps the backend with this number for another datagram or a repeated SYN: it is still the Service's, and not excluded.

@@ -72,7 +72,7 @@ pub(crate) fn accept<F: Family>(ctx: &TcContext, config: &Config, packet: &mut P
     if has_option::<F>(ctx, packet) == 0 {
         return Packed::ok(0);
     }
-    let tracked = track(config, packet);
+    let tracked = track(ctx, config, packet);
     if !tracked.failed() {
         strip_option::<F>(ctx, packet);
     }
@@ -94,7 +94,7 @@ fn has_option<F: Family>(ctx: &TcContext, packet: &mut Packet) -> u32 {
 
 /// Tracks the connection as if this node had received it from the client and selected this pod. Returns 1.
 #[inline(never)]
-fn track(config: &Config, packet: &mut Packet) -> Packed {
+fn track(ctx: &TcContext, config: &Config, packet: &mut Packet) -> Packed {
     let now = skb::now();
     if !proto::has_handshake(packet.tuple.proto) && is_tracked(packet, now) != 0 {
         return Packed::ok(1);
@@ -102,7 +102,7 @@ fn track(config: &Config, packet: &mut Packet) -> Packed {
     let tuple = &mut packet.tuple;
     let backend = Backend { addr: tuple.dst, port: tuple.dport, ..Backend::default() };
     (tuple.dst, tuple.dport) = (packet.new_addr, packet.new_port);
-    let tracked = dnat::track(config, packet, &SelectedBackend { id: 0, backend }, false, now);
+    let tracked = dnat::track(ctx.as_ptr(), config, packet, &SelectedBackend { id: 0, backend }, 0);
     // The packet itself has the pod's address, which is the new one of the tracked connection.
     (packet.tuple.dst, packet.tuple.dport) = (packet.new_addr, packet.new_port);
     tracked

@@ -2,26 +2,28 @@
 //! machines, sandboxed runtimes, raw sockets and pods in service meshes. Uses the same load balancing (`balance`) and
 //! conntrack table.
 
-use aya_ebpf::bindings::BPF_ANY;
+use core::ffi::c_void;
+
+use aya_ebpf::EbpfContext as _;
 use aya_ebpf::programs::TcContext;
 use skep_abi::conntrack::{Sender, state, tcp_flags};
 use skep_abi::packet::Tuple;
 use skep_abi::pod::endpoint_flags;
 use skep_abi::service::Origin;
-use skep_abi::{Addr, Config, CtEntry, CtKey, CtKind, DropReason, proto};
+use skep_abi::{Addr, AffinityKey, Backend, Config, CtEntry, CtKind, DropReason, Owner, proto};
 
 use crate::balance::{self, Selection};
 use crate::dnat_entries::{belongs_to, client_key, other_connection, reply_entry, reply_key};
 use crate::family::Family;
-use crate::maps::{CONNTRACK, ENDPOINTS};
+use crate::maps::{CONNTRACK, ENDPOINTS, netns_cookie};
 use crate::packet::{End, Packed, Packet};
-use crate::{fragment, icmp_error, ports, remote, rewrite, shared_port, skb};
+use crate::{conntrack, fragment, icmp_error, own_flows, ports, remote, rewrite, shared_port, shares, skb};
 
 /// Where a packet enters the node.
 #[derive(Clone, Copy)]
-pub(crate) enum Ingress<'a> {
+pub(crate) enum Ingress {
     /// At the interface of the pod that sent it.
-    Pod(&'a TcContext),
+    Pod,
     /// At an uplink.
     Uplink(Origin),
 }
@@ -40,7 +42,11 @@ impl balance::Client for Client<'_> {
 
     #[inline(always)]
     fn key(&self) -> Addr {
-        self.packet.tuple.src
+        let src = &self.packet.tuple.src;
+        match if self.origin == Origin::Cluster { netns_of(src) } else { 0 } {
+            0 => *src,
+            cookie => AffinityKey::netns(cookie),
+        }
     }
 
     #[inline(always)]
@@ -60,6 +66,13 @@ impl balance::Client for Client<'_> {
     }
 }
 
+/// Cookie of the network namespace of the pod with an address; zero if it is not known.
+#[inline(never)]
+fn netns_of(addr: &Addr) -> u64 {
+    // SAFETY: BPF_F_NO_PREALLOC: an element is freed only after a grace period.
+    unsafe { ENDPOINTS.get(addr) }.map_or(0, |endpoint| netns_cookie(endpoint.ifindex))
+}
+
 /// Replaces a Service's address by a backend's. Other packets are not changed.
 ///
 /// The caller answers [`DropReason::NoBackend`] with a refusal.
@@ -68,7 +81,7 @@ pub(crate) fn to_backend<F: Family>(
     ctx: &TcContext,
     config: &Config,
     packet: &mut Packet,
-    ingress: Ingress<'_>,
+    ingress: Ingress,
 ) -> Packed {
     if !packet.has_ports() {
         return to_backend_without_ports::<F>(ctx, packet);
@@ -77,7 +90,7 @@ pub(crate) fn to_backend<F: Family>(
         return Packed::ok(0);
     }
     let now = skb::now();
-    let found = find_backend(config, packet, ingress, now);
+    let found = find_backend(ctx.as_ptr(), config, packet, ingress, now);
     if found.failed() || found.value() == 0 {
         return found;
     }
@@ -88,31 +101,47 @@ pub(crate) fn to_backend<F: Family>(
 }
 
 /// Finds the backend for a packet with ports: returns 1 if it is for a Service or needs another source port ([`shared_port`]), with
-/// [`Packet::new_addr`] and its port set, and the connection tracked.
+/// [`Packet::new_addr`] and its port set, and the connection tracked. `ctx` is that of tc or XDP.
 #[inline(always)]
-pub(crate) fn find_backend(config: &Config, packet: &mut Packet, ingress: Ingress<'_>, now: u32) -> Packed {
+pub(crate) fn find_backend(
+    ctx: *mut c_void,
+    config: &Config,
+    packet: &mut Packet,
+    ingress: Ingress,
+    now: u32,
+) -> Packed {
     if existing(packet, now) != 0 {
         return Packed::ok(1);
     }
     let origin = if let Ingress::Uplink(origin) = ingress { origin } else { Origin::Cluster };
     let mut chosen = balance::SelectedBackend::default();
     let choice = choose(packet, origin, &mut chosen);
-    if choice == choice::BACKEND && !remote::admits(&chosen.backend) {
-        choose_other(packet, origin, &mut chosen);
+    if choice != choice::NOT_A_SERVICE
+        && packet.tuple.proto == proto::UDP
+        && own_flows::is_answer(packet, now) != 0
+    {
+        return Packed::ok(0);
     }
-    let shares_port = match (choice, ingress) {
-        (choice::BACKEND, Ingress::Pod(ctx)) => {
-            shared_port::with_direct_connection(ctx, packet, &chosen.backend)
+    let shares_port = match choice {
+        choice::BACKEND => {
+            if !remote::admits(&chosen.backend) {
+                choose_other(packet, origin, &mut chosen);
+            }
+            shared_port::with_direct_connection(
+                ctx,
+                packet,
+                &chosen.backend,
+                matches!(ingress, Ingress::Pod).into(),
+            )
         }
-        (choice::BACKEND, Ingress::Uplink(_)) => 0,
-        (choice::NOT_A_SERVICE, Ingress::Pod(_)) if shared_port::with_service_connection(packet) != 0 => {
+        choice::NOT_A_SERVICE if shared_port::with_service_connection(packet) != 0 => {
             (chosen.backend.addr, chosen.backend.port) = (packet.tuple.dst, packet.tuple.dport);
             1
         }
-        (choice::NOT_A_SERVICE, _) => return Packed::ok(0),
-        (reason, _) => return Packed::err(refusal(reason)),
+        choice::NOT_A_SERVICE => return Packed::ok(0),
+        reason => return Packed::err(refusal(reason)),
     };
-    track(config, packet, &chosen, shares_port != 0, now)
+    track(ctx, config, packet, &chosen, shares_port)
 }
 
 /// Results of [`choose`].
@@ -174,44 +203,46 @@ pub(crate) fn to_backend_without_ports<F: Family>(ctx: &TcContext, packet: &mut 
 /// Returns 1 and sets [`Packet::new_addr`] and its port, or 0 if the connection is not tracked.
 #[inline(never)]
 fn existing(packet: &mut Packet, now: u32) -> u32 {
-    let tuple = &packet.tuple;
-    let Some(entry) = CONNTRACK.get_ptr_mut(tuple.key(CtKind::Service)) else { return 0 };
+    packet.key = packet.tuple.key(CtKind::Service);
+    let Some(entry) = CONNTRACK.get_ptr_mut(&packet.key) else { return 0 };
     // SAFETY: elements are replaced as a whole; two CPUs may write times and bits, and either value is right.
     unsafe {
-        if (*entry).expired(tuple.proto, now) {
+        if (*entry).expired(packet.tuple.proto, now) {
             return 0;
         }
         let is_direct = (*entry).service == 0 && (*entry).other_port != 0;
-        if packet.opens() && !is_direct && !balance::is_kept((*entry).backend, (*entry).service) {
+        let may_move = packet.opens() && !is_direct && !(*entry).ignores_syn();
+        if may_move && !balance::is_kept((*entry).backend, (*entry).service) {
             return 0;
         }
         packet.new_addr = (*entry).addr;
         packet.new_port = (*entry).port;
         packet.other_port = (*entry).other_port;
-        let key = reply_key(packet, (*entry).other_port_of(tuple.sport));
+        packet.key = reply_key(packet, (*entry).other_port_of(packet.tuple.sport));
         let (mut known, mut unknown) = ((*entry).state, 0);
         packet.direct_return = 0;
-        match CONNTRACK.get_ptr_mut(key) {
-            Some(reply) if belongs_to(&*reply, key.dport, tuple) => {
+        match CONNTRACK.get_ptr_mut(&packet.key) {
+            Some(reply) if belongs_to(&*reply, packet.key.dport, &packet.tuple) => {
                 (*reply).touch(now);
                 if (*reply).state & state::DIRECT_RETURN != 0 {
                     packet.direct_return = 1;
                     // Replies do not pass this node. A client that continues has received one. When it closes, the
-                    // connection must not wait for the server to close.
-                    known |= if packet.tcp_flags & tcp_flags::SYN == 0 { state::REPLIED } else { 0 };
+                    // connection must not wait for the server to close, and a SYN may be that of a new one.
+                    let is_syn = packet.tcp_flags & tcp_flags::SYN != 0;
+                    known = if is_syn { known & !state::CLIENT_POSITION } else { known | state::REPLIED };
                     unknown = state::CLIENT_FIN;
                 }
             }
             // The entry belongs to another connection, which replaced this one after it had expired.
             Some(_) => return 0,
             None => {
-                let reply = reply_entry(packet, (*entry).service, now);
-                if CONNTRACK.insert(key, reply, u64::from(BPF_ANY)).is_err() {
+                packet.entry = reply_entry(packet, (*entry).service, (*entry).owner, now);
+                if conntrack::put(&packet.key, &packet.entry) == 0 {
                     return 0;
                 }
             }
         }
-        let next = CtEntry::next_state(known, tuple.proto, packet.tcp_flags, Sender::Client);
+        let next = conntrack::next_state(packet, known, &raw mut (*entry).created, Sender::Client);
         (*entry).set(next & !unknown, now);
     }
     1
@@ -227,40 +258,59 @@ pub(crate) fn is_untracked(packet: &Packet) -> u32 {
 /// source port. Otherwise a backend with Service 0 was selected by another node (direct server return).
 #[inline(never)]
 pub(crate) fn track(
+    ctx: *mut c_void,
     config: &Config,
     packet: &mut Packet,
     chosen: &balance::SelectedBackend,
-    shares_port: bool,
-    now: u32,
+    shares_port: u32,
 ) -> Packed {
     let backend = &chosen.backend;
-    packet.new_addr = backend.addr;
-    packet.new_port = backend.port;
-    packet.other_port = 0;
-    packet.direct_return = 0;
-    let mut key = reply_key(packet, packet.tuple.sport);
-    let any = u64::from(BPF_ANY);
-    let mut entry = reply_entry(packet, backend.service, now);
-    if shares_port || other_connection(&packet.tuple, &key, now).is_some() {
+    let is_shared = prepare(packet, backend) | shares_port;
+    if !conntrack::admits(packet.entry.owner) {
+        return Packed::err(DropReason::TableFull);
+    }
+    if is_shared != 0 {
         // An SCTP checksum can be updated for one port only, and another node expects this port.
-        if packet.tuple.proto == proto::SCTP || backend.service == 0 && !shares_port {
+        if packet.tuple.proto == proto::SCTP || backend.service == 0 && shares_port == 0 {
             return Packed::err(DropReason::TupleInUse);
         }
-        // The allocation must not prefer the client's own port.
-        (entry.other_port, key.dport) = (packet.tuple.sport, 0);
-        match ports::allocate(config, &mut key, &entry).unpack() {
+        packet.entry.other_port = packet.tuple.sport;
+        match ports::allocate(ctx, config, packet).unpack() {
             Ok(port) => packet.other_port = port as u16,
             Err(DropReason::NoPort) => return Packed::err(DropReason::TupleInUse),
             Err(reason) => return Packed::err(reason),
         }
-    } else if CONNTRACK.insert(&key, &entry, any).is_err() {
+    } else if conntrack::put(&packet.key, &packet.entry) == 0 {
         return Packed::err(DropReason::TableFull);
     }
-    // Reuses the stack space for the forward entry.
+    add_forward_entry(packet, chosen.id)
+}
+
+/// Sets a packet's destination, and the key and entry for its replies. Returns 1 if another connection through a Service has that key.
+#[inline(never)]
+fn prepare(packet: &mut Packet, backend: &Backend) -> u32 {
+    packet.new_addr = backend.addr;
+    packet.new_port = backend.port;
+    packet.other_port = 0;
+    packet.direct_return = 0;
+    let server = match backend.service {
+        0 => shares::pod_or(&backend.addr, Owner::NODE),
+        service => Owner::service(service),
+    };
+    let (owner, now) = (shares::pod_or(&packet.tuple.src, server), skb::now());
+    packet.key = reply_key(packet, packet.tuple.sport);
+    packet.entry = reply_entry(packet, backend.service, owner, now);
+    u32::from(other_connection(&packet.tuple, &packet.key, now).is_some())
+}
+
+/// Completes [`track`] after the reply entry was added. Returns 1.
+#[inline(never)]
+fn add_forward_entry(packet: &mut Packet, backend: u32) -> Packed {
+    let entry = &mut packet.entry;
     (entry.addr, entry.port, entry.other_port) = (packet.new_addr, packet.new_port, packet.other_port);
-    (entry.backend, entry.state) = (chosen.id, state::OPENING);
-    if CONNTRACK.insert(packet.tuple.key(CtKind::Service), &entry, any).is_err() {
-        let _ = CONNTRACK.remove(&key);
+    (entry.backend, entry.state) = (backend, state::OPENING);
+    if conntrack::put(&packet.tuple.key(CtKind::Service), entry) == 0 {
+        conntrack::remove(&packet.key);
         return Packed::err(DropReason::TableFull);
     }
     if let Some(endpoint) = ENDPOINTS.get_ptr_mut(&packet.tuple.src) {
@@ -290,43 +340,46 @@ pub(crate) fn from_backend<F: Family>(ctx: &TcContext, packet: &mut Packet) -> P
 /// Whether this is a reply from a backend; sets the Service's address and port as the new source.
 #[inline(always)]
 pub(crate) fn is_reply(packet: &mut Packet, now: u32) -> bool {
-    update(packet, packet.tuple.key(CtKind::ServiceReply), Sender::Server, now)
+    packet.key = packet.tuple.key(CtKind::ServiceReply);
+    update(packet, Sender::Server, now)
 }
 
 /// Whether this is a packet to a backend with tracked replies; sets the same fields as [`is_reply`].
 #[inline(always)]
 pub(crate) fn has_tracked_replies(packet: &mut Packet, now: u32) -> bool {
-    update(packet, packet.tuple.reply_key(CtKind::ServiceReply), Sender::Client, now)
+    packet.key = packet.tuple.reply_key(CtKind::ServiceReply);
+    update(packet, Sender::Client, now)
 }
 
-/// Looks up a connection by the key of its replies, and updates its state after a packet of this side.
+/// Looks up a connection by [`Packet::key`], that of its replies, and updates its state after a packet of this side.
 #[inline(always)]
-fn update(packet: &mut Packet, key: CtKey, sender: Sender, now: u32) -> bool {
+fn update(packet: &mut Packet, sender: Sender, now: u32) -> bool {
     let tuple = &packet.tuple;
-    let Some(entry) = CONNTRACK.get_ptr_mut(key) else { return false };
+    let Some(entry) = CONNTRACK.get_ptr_mut(&packet.key) else { return false };
     // SAFETY: as in `existing`.
     let client = unsafe {
         packet.new_addr = (*entry).addr;
         packet.new_port = (*entry).port;
         packet.other_port = (*entry).other_port;
-        client_key(&key, &*entry)
+        client_key(&packet.key, &*entry)
     };
-    if let Some(forward) = CONNTRACK.get_ptr_mut(client) {
+    if let Some(forward) = CONNTRACK.get_ptr_mut(&client) {
         // SAFETY: as in `existing`.
         unsafe {
             if (*forward).expired(tuple.proto, now) {
                 return false;
             }
             if matches!(sender, Sender::Server) && (*forward).is_followed_by(packet.tcp_flags) {
-                let _ = CONNTRACK.remove(client);
-                let _ = CONNTRACK.remove(key);
+                conntrack::remove(&client);
+                conntrack::remove(&packet.key);
                 return false;
             }
             let is_awaited = tuple.proto == proto::UDP || (*forward).state & state::REPLIED == 0;
             if matches!(sender, Sender::Server) && is_awaited {
                 remote::heard(&tuple.src);
             }
-            (*forward).record(tuple.proto, packet.tcp_flags, sender, now);
+            let own = if sender == Sender::Client { forward } else { entry };
+            conntrack::record(forward, &raw mut (*own).created, packet, sender, now);
         }
     }
     // SAFETY: as in `existing`.
@@ -352,30 +405,20 @@ pub(crate) fn from_backend_without_ports<F: Family>(ctx: &TcContext, packet: &mu
 /// Whether the client opens a connection to the backend's own address, from the port of one through a Service that has ended.
 /// Removes the latter, since replies belong to the new one.
 #[inline(never)]
-pub(crate) fn replaces_ended(packet: &Packet) -> u32 {
-    let key = packet.tuple.reply_key(CtKind::ServiceReply);
+pub(crate) fn replaces_ended(packet: &mut Packet) -> u32 {
+    packet.key = packet.tuple.reply_key(CtKind::ServiceReply);
+    let key = &packet.key;
     let Some(reply) = CONNTRACK.get_ptr_mut(key) else { return 0 };
     // SAFETY: as in `existing`.
-    let client = unsafe { client_key(&key, &*reply) };
-    let Some(forward) = CONNTRACK.get_ptr_mut(client) else { return 0 };
+    let client = unsafe { client_key(key, &*reply) };
+    let Some(forward) = CONNTRACK.get_ptr_mut(&client) else { return 0 };
     // SAFETY: as in `existing`.
     if !unsafe { (*forward).is_followed_by(packet.tcp_flags) } {
         return 0;
     }
-    let _ = CONNTRACK.remove(client);
-    let _ = CONNTRACK.remove(key);
+    conntrack::remove(&client);
+    conntrack::remove(key);
     1
-}
-
-/// For a datagram to a backend's own address: if the client has reached it through a Service of this node, too, replies to both look
-/// the same. They keep their source from now on, until the next datagram to the Service restores the reply entry ([`existing`]).
-#[inline(never)]
-pub(crate) fn leave_replies_alone(packet: &Packet) {
-    let key = packet.tuple.reply_key(CtKind::ServiceReply);
-    // SAFETY: as in `existing`.
-    if unsafe { CONNTRACK.get(&key) }.is_some_and(|reply| reply.service != 0) {
-        let _ = CONNTRACK.remove(&key);
-    }
 }
 
 /// The reply entry of a packet to a backend, if this node translated its destination.

@@ -1,7 +1,7 @@
 //! The two conntrack entries of a connection with DNAT: how each leads to the other.
 
 use skep_abi::packet::Tuple;
-use skep_abi::{CtEntry, CtKey, CtKind};
+use skep_abi::{CtEntry, CtKey, CtKind, Owner};
 
 use crate::maps::CONNTRACK;
 use crate::packet::Packet;
@@ -44,7 +44,7 @@ pub(crate) fn reply_key(packet: &Packet, port: u16) -> CtKey {
 
 /// The conntrack entry for replies to a packet.
 #[inline(always)]
-pub(crate) fn reply_entry(packet: &Packet, service: u32, now: u32) -> CtEntry {
+pub(crate) fn reply_entry(packet: &Packet, service: u32, owner: Owner, now: u32) -> CtEntry {
     let tuple = &packet.tuple;
     CtEntry {
         addr: tuple.dst,
@@ -55,6 +55,6 @@ pub(crate) fn reply_entry(packet: &Packet, service: u32, now: u32) -> CtEntry {
         service,
         created: now,
         other_port: if packet.other_port == 0 { 0 } else { tuple.sport },
-        reserved: 0,
+        owner,
     }
 }

@@ -33,7 +33,7 @@ pub(crate) fn packet(ctx: &TcContext, ifindex: u32, direction: u8, reason: DropR
             out.reason = reason as u8;
             out.ifindex = ifindex;
             out.sent = u64::from(len);
-            out.set_packet(tuple, packet.tcp_flags);
+            out.set_packet(tuple, packet.tcp_flags, packet.is_reply != 0);
             if matches!(reason, DropReason::NoBackend | DropReason::NoLocalBackend | DropReason::SourceRange)
             {
                 out.edge.service = balance::service_at(&tuple.dst, tuple.dport, tuple.proto);

@@ -1,7 +1,7 @@
 //! Counts connections by client and server, in `EDGES`.
 
 use aya_ebpf::bindings::BPF_NOEXIST;
-use skep_abi::{Addr, Edge, EdgeKey, Event, EventKind, SocketKey, proto};
+use skep_abi::{Addr, Backend, Edge, EdgeKey, Event, EventKind, proto};
 
 use crate::count::add;
 use crate::maps::{EDGES, NAMESPACES, PODS, config};
@@ -93,8 +93,8 @@ pub(crate) fn retransmitted(key: &EdgeKey, segments: u32) {
 
 /// Counts a UDP socket that has chosen a backend of a Service, if the client's address is known.
 #[inline(never)]
-pub(crate) fn udp(netns: u64, backend: &SocketKey, service: u32) {
-    let (server, port) = (backend.addr, backend.port);
+pub(crate) fn udp(netns: u64, backend: &Backend) {
+    let (server, port, service) = (backend.addr, backend.port, backend.service);
     let Some(client) = client(netns, server.is_v4()) else { return };
     opened(&EdgeKey { client, server, service, port, proto: proto::UDP, pad: 0 });
 }
@@ -107,6 +107,9 @@ pub(crate) fn udp_packet(packet: &Packet) {
     let Some(reply) = dnat::reply_entry_of(tuple) else { return };
     // SAFETY: BPF_F_NO_PREALLOC: an element is freed only after a grace period.
     let service = unsafe { (*reply).service };
+    if service == 0 {
+        return; // a direct flow with another source port
+    }
     let (client, server, port) = (tuple.src, tuple.dst, tuple.dport);
     opened(&EdgeKey { client, server, service, port, proto: proto::UDP, pad: 0 });
 }

@@ -32,8 +32,9 @@ pub(crate) fn admits_failure(at: u64, client: &Addr, server: &Addr, port: u16) -
     false
 }
 
+/// Counts something that the agent will not hear of.
 #[inline(always)]
-fn omit() {
+pub(crate) fn omit() {
     if let Some(omitted) = OMITTED.get_ptr_mut(0) {
         // SAFETY: the pointer is that of an element.
         unsafe { add(omitted, 1) };

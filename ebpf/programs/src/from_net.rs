@@ -1,22 +1,24 @@
 //! Packets that arrive on an uplink: replies to connections with SNAT get their pod's address back, and connections to
 //! a NodePort, external address or load balancer get DNAT to a backend. What else is for an address of a pool is answered here.
 
-use aya_ebpf::bindings::BPF_ANY;
 use aya_ebpf::macros::classifier;
 use aya_ebpf::programs::TcContext;
 use skep_abi::conntrack::{Sender, state};
 use skep_abi::pod::DIR_RX;
 use skep_abi::service::Origin;
-use skep_abi::{Config, CtEntry, CtKind, DropReason, Uplink, config::flags, proto};
+use skep_abi::{Config, CtEntry, CtKind, DropReason, Owner, Uplink, config::flags, proto};
 
 use crate::family::Family;
 use crate::ipv4::V4;
 use crate::ipv6::V6;
-use crate::maps::{CONNTRACK, ENDPOINTS, config};
+use crate::maps::{CONNTRACK, config};
 use crate::packet::{Packed, Packet};
 use crate::reject::reject;
 use crate::skb::{self, DROP, NEXT};
-use crate::{direct_return, dnat, drops, forward, pool, record, reorder, snat, stack, tunnel};
+use crate::{
+    conntrack, direct_return, dnat, drops, forward, pool, record, reorder, shared_port, shares, snat, stack,
+    tunnel,
+};
 
 /// The `tc_index` of a packet that has got DNAT. If its interface is stacked on another uplink, as a macvlan is, the program sees it again.
 const TRANSLATED: u32 = 0x5300;
@@ -62,13 +64,7 @@ fn from_net<F: Family>(ctx: &TcContext, config: &Config, uplink: &Uplink) -> i32
     if !F::is_unicast_host(&packet.tuple.dst) || !between_pods && !skb::transport::<F>(ctx, packet) {
         return NEXT;
     }
-    let translated = if between_pods {
-        Ok(())
-    } else if to_pod {
-        to_pod_address::<F>(ctx, config, packet)
-    } else {
-        nat::<F>(ctx, config, uplink, packet)
-    };
+    let translated = if between_pods { Ok(()) } else { translate::<F>(ctx, config, uplink, packet, to_pod) };
     if translated.is_ok()
         && config.flags & flags::POOL_ADDRESSES != 0
         && !F::is_pod(config, &packet.tuple.dst)
@@ -90,65 +86,78 @@ fn from_net<F: Family>(ctx: &TcContext, config: &Config, uplink: &Uplink) -> i32
     }
 }
 
-/// A packet to a pod's own address.
+#[inline(always)]
+fn translate<F: Family>(
+    ctx: &TcContext,
+    config: &Config,
+    uplink: &Uplink,
+    packet: &mut Packet,
+    to_pod: bool,
+) -> Result<(), DropReason> {
+    // SAFETY: the context is valid for the program's run.
+    let is_translated = unsafe { (*ctx.skb.skb).tc_index } == TRANSLATED;
+    if is_translated || to_pod && !to_pod_address::<F>(ctx, config, packet)? {
+        return Ok(());
+    }
+    nat::<F>(ctx, config, uplink, packet)
+}
+
+/// A packet to a pod's own address. Returns whether it needs another source port.
 #[inline(always)]
 fn to_pod_address<F: Family>(
     ctx: &TcContext,
     config: &Config,
     packet: &mut Packet,
-) -> Result<(), DropReason> {
-    // SAFETY: the context is valid for the program's run.
-    let is_translated = unsafe { (*ctx.skb.skb).tc_index } == TRANSLATED;
-    let checks_source = config.flags & flags::BYPASS_FORWARD != 0 && !is_translated;
+) -> Result<bool, DropReason> {
+    let checks_source = config.flags & flags::BYPASS_FORWARD != 0;
     if !packet.has_ports() {
         // Routers send ICMP errors about connections that conntrack has not seen.
         if checks_source && packet.tuple.proto != F::ICMP && !packet.is_later_fragment() {
             stack::require_for_stranger(packet);
         }
-        return Ok(());
+        return Ok(false);
     }
     let has_options = packet.l4 > packet.l3 + F::HEADER_LEN;
     if has_options && direct_return::accept::<F>(ctx, config, packet).unpack()? != 0 {
-        return Ok(());
+        return Ok(false);
     }
-    if packet.opens() && !is_translated {
-        if packet.tuple.proto == proto::UDP {
-            dnat::leave_replies_alone(packet);
-        } else {
-            // Not only at the SYN-ACK: a pod in TIME_WAIT answers with an ACK, which the client has to reset.
-            dnat::replaces_ended(packet);
-        }
+    let shares_port = shared_port::needs_other_port(packet) != 0;
+    if !shares_port && packet.opens() && proto::has_handshake(packet.tuple.proto) {
+        // Not only at the SYN-ACK: a pod in TIME_WAIT answers with an ACK, which the client has to reset.
+        dnat::replaces_ended(packet);
     }
-    if track_direct(packet).unpack()? == 0 && checks_source {
+    if (shares_port || track_direct(packet).unpack()? == 0) && checks_source {
         stack::require_for_stranger(packet);
     }
-    Ok(())
+    Ok(shares_port)
 }
 
 /// Tracks a connection that an external client opens to a pod's own address: its replies must leave without SNAT. Not
 /// for addresses without a pod, and not for connections that another node forwarded here; for these it returns 1, else 0.
 #[inline(never)]
 fn track_direct(packet: &mut Packet) -> Packed {
-    let tuple = &packet.tuple;
-    let key = tuple.reply_key(CtKind::Direct);
+    if packet.tuple.is_echo() {
+        return Packed::ok(0); // its type shows a reply
+    }
     let now = skb::now();
-    if let Some(entry) = CONNTRACK.get_ptr_mut(key) {
-        // SAFETY: both directions may write times and bits, and either value is right.
-        unsafe { (*entry).record(tuple.proto, packet.tcp_flags, Sender::Client, now) };
+    packet.key = packet.tuple.reply_key(CtKind::Direct);
+    if let Some(entry) = CONNTRACK.get_ptr_mut(&packet.key) {
+        // SAFETY: the pointer is that of an element.
+        unsafe { conntrack::record_single(entry, packet, Sender::Client, now) };
         return Packed::ok(0);
     }
-    // SAFETY: the value is not read.
-    if unsafe { ENDPOINTS.get(&tuple.dst) }.is_none() {
+    let owner = shares::pod_or(&packet.tuple.dst, Owner::NODE);
+    if owner == Owner::NODE {
         return Packed::ok(0);
     }
     if direct_return::was_forwarded(packet, now) {
         return Packed::ok(1);
     }
-    let entry = CtEntry { state: state::OPENING, last_seen: now, created: now, ..CtEntry::default() };
-    match CONNTRACK.insert(key, entry, u64::from(BPF_ANY)) {
-        Ok(()) => Packed::ok(0),
-        Err(_) => Packed::err(DropReason::TableFull),
-    }
+    packet.key = packet.tuple.reply_key(CtKind::Direct);
+    packet.entry = CtEntry::opening(owner, now);
+    packet.entry.state |= if packet.opens() { 0 } else { state::PICKED_UP };
+    let is_tracked = conntrack::admits(owner) && conntrack::put(&packet.key, &packet.entry) != 0;
+    if is_tracked { Packed::ok(0) } else { Packed::err(DropReason::TableFull) }
 }
 
 #[inline(always)]

@@ -81,8 +81,7 @@ fn deliver<F: Family>(
     let per_packet = config.flags & flags::PER_PACKET_SERVICES != 0;
     let may_need_dnat = per_packet
         && if F::is_pod(config, &packet.tuple.dst) {
-            // Extension headers may precede TCP.
-            packet.tuple.proto != proto::UDP && needs_other_port::<F>(ctx, packet) != 0
+            needs_other_port::<F>(ctx, packet) != 0
         } else {
             F::is_unicast_host(&packet.tuple.dst)
         };
@@ -103,9 +102,6 @@ fn deliver<F: Family>(
             return Ok(NEXT);
         }
     }
-    if !has_dnat && packet.tuple.proto == proto::UDP {
-        send_directly::<F>(ctx, packet);
-    }
     let Some(endpoint) = endpoint else {
         return Ok(forward::from_pod::<F>(ctx, config, packet));
     };
@@ -124,27 +120,18 @@ fn deliver<F: Family>(
     Ok(to_pod::directly::<F>(ctx, config, packet, endpoint))
 }
 
-/// Whether a packet has ports, and its pod has connections with per-packet DNAT.
-#[inline(always)]
-fn has_tracked_sender<F: Family>(ctx: &TcContext, packet: &mut Packet) -> bool {
+/// Whether a packet to another pod needs another source port. Only that of a pod with per-packet DNAT can.
+#[inline(never)]
+fn needs_other_port<F: Family>(ctx: &TcContext, packet: &mut Packet) -> u32 {
     // SAFETY: BPF_F_NO_PREALLOC: an element is freed only after a grace period.
     let sender = unsafe { ENDPOINTS.get(&packet.tuple.src) };
     let is_tracked = sender.is_some_and(|sender| sender.flags & endpoint_flags::TRACKED != 0);
-    is_tracked && skb::transport::<F>(ctx, packet) && packet.has_ports()
-}
-
-/// Whether a TCP packet to another pod needs another source port.
-#[inline(never)]
-fn needs_other_port<F: Family>(ctx: &TcContext, packet: &mut Packet) -> u32 {
-    u32::from(has_tracked_sender::<F>(ctx, packet) && shared_port::needs_other_port(packet))
-}
-
-/// Notes a datagram that gets no DNAT, if its pod has connections that do.
-#[inline(never)]
-fn send_directly<F: Family>(ctx: &TcContext, packet: &mut Packet) {
-    if has_tracked_sender::<F>(ctx, packet) {
-        dnat::leave_replies_alone(packet);
-    }
+    u32::from(
+        is_tracked
+            && skb::transport::<F>(ctx, packet)
+            && packet.has_ports()
+            && shared_port::needs_other_port(packet) != 0,
+    )
 }
 
 /// SNAT of a packet that a pod sends to itself through a Service: it would drop one from its own address.
@@ -170,7 +157,7 @@ fn to_backend<F: Family>(ctx: &TcContext, config: &Config, packet: &mut Packet) 
     if unsnatted.failed() || unsnatted.value() != 0 {
         return unsnatted;
     }
-    let found = dnat::to_backend::<F>(ctx, config, packet, dnat::Ingress::Pod(ctx));
+    let found = dnat::to_backend::<F>(ctx, config, packet, dnat::Ingress::Pod);
     if packet.is_first != 0 && packet.tuple.proto == proto::UDP {
         edge::udp_packet(packet);
     }

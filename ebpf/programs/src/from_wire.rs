@@ -61,9 +61,9 @@ fn forward(ctx: &XdpContext) -> Option<()> {
         V6::ETHERTYPE => read::<V6>(ctx, config, uplink, frame)?,
         _ => return None,
     };
-    if set_destination(config, frame, packet) == 0
+    if set_destination(ctx, config, frame, packet) == 0
         || find_route(ctx, frame, packet) == 0
-        || set_source(config, frame, packet) == 0
+        || set_source(ctx, config, frame, packet) == 0
     {
         return None;
     }
@@ -108,16 +108,18 @@ fn read<F: Family>(
 /// Finds the new destination: the client of a backend's reply, or a backend. Returns 0 for a pod of this node, and for
 /// all packets that are not forwarded here; `from_net` refuses and counts those that must be refused.
 #[inline(never)]
-fn set_destination(config: &Config, frame: &mut FrameContext, packet: &mut Packet) -> u32 {
+fn set_destination(ctx: &XdpContext, config: &Config, frame: &mut FrameContext, packet: &mut Packet) -> u32 {
     let now = skb::now();
     packet.other_port = 0; // SNAT changes one side
-    let is_reply = ports::is_snat_port(config, packet.tuple.dport) && snat::find_source(packet, now) != 0;
+    let is_reply = ports::is_snat_port(config, packet.tuple.proto, packet.tuple.dport)
+        && snat::find_source(packet, now) != 0;
     frame.is_reply = u8::from(is_reply);
     if frame.is_reply == 0 {
         if frame.is_external == 0 {
             return 0;
         }
-        let found = dnat::find_backend(config, packet, dnat::Ingress::Uplink(Origin::External), now);
+        let found =
+            dnat::find_backend(ctx.as_ptr(), config, packet, dnat::Ingress::Uplink(Origin::External), now);
         // `to_net` decides whether a new connection uses direct server return.
         let may_skip_snat = packet.direct_return != 0 || config.flags & flags::DIRECT_RETURN != 0;
         if found.failed() || found.value() == 0 || may_skip_snat && packet.opens() {
@@ -146,7 +148,7 @@ fn find_route(ctx: &XdpContext, frame: &mut FrameContext, packet: &Packet) -> u3
 /// Sets the packet's source: the Service's address for a reply, else the node's with a port for SNAT. Returns 0 if
 /// there is none.
 #[inline(never)]
-fn set_source(config: &Config, frame: &FrameContext, packet: &mut Packet) -> u32 {
+fn set_source(ctx: &XdpContext, config: &Config, frame: &FrameContext, packet: &mut Packet) -> u32 {
     let now = skb::now();
     rewrite::replace_both(packet, End::Destination);
     if frame.is_reply == 0 {
@@ -155,7 +157,7 @@ fn set_source(config: &Config, frame: &FrameContext, packet: &mut Packet) -> u32
         }
         packet.new_addr = frame.node;
         packet.other_port = 0;
-        let Ok(port) = snat::port(config, packet, now) else { return 0 };
+        let Ok(port) = snat::port(ctx.as_ptr(), config, packet, now) else { return 0 };
         packet.new_port = port;
     } else if is_service_reply(packet, now) == 0 {
         return 0;

@@ -2,10 +2,9 @@
 
 use aya_ebpf::macros::cgroup_sock_addr;
 use aya_ebpf::programs::SockAddrContext;
-use skep_abi::{Frontend, SocketKey, TcpPeer, proto};
 
-use crate::maps::{TCP_PEERS, UDP_REVERSE};
 use crate::sock::{self, ALLOW, Family};
+use crate::socket_peers;
 
 /// IPv4.
 #[cgroup_sock_addr(getpeername4)]
@@ -21,32 +20,9 @@ fn skep_getpeer6(ctx: SockAddrContext) -> i32 {
 
 #[inline(always)]
 fn getpeername(ctx: &SockAddrContext, family: Family) -> i32 {
-    let Some(protocol) = sock::protocol(ctx) else { return ALLOW };
     let (addr, port) = sock::read(ctx, family);
-    // SAFETY: the pointer is null or that of an element; if the element is reused now, this call may return another
-    // address.
-    let frontend = unsafe { frontend(protocol, &SocketKey::new(sock::cookie(ctx), addr, port)).as_ref() };
-    if let Some(frontend) = frontend {
+    if let Some(frontend) = socket_peers::front_end(sock::cookie(ctx), &addr, port) {
         sock::write(ctx, family, &frontend.addr, frontend.port);
     }
     ALLOW
-}
-
-/// The front end that a socket with this peer connected to; null if it was no Service. (Not inlined: the compiler would
-/// merge the branches with a pointer into the context, which the verifier refuses.)
-#[inline(never)]
-fn frontend(protocol: u8, key: &SocketKey) -> *const Frontend {
-    if protocol == proto::UDP {
-        return UDP_REVERSE.get_ptr(key).unwrap_or(core::ptr::null());
-    }
-    match TCP_PEERS.get(TcpPeer::index(key.cookie)) {
-        Some(entry)
-            if entry.peer.cookie == key.cookie
-                && entry.peer.port == key.port
-                && entry.peer.addr.is(&key.addr) =>
-        {
-            &raw const entry.frontend
-        }
-        _ => core::ptr::null(),
-    }
 }

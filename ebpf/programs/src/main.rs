@@ -14,9 +14,11 @@
 // Keys are passed by reference: a copy of an address uses stack.
 #![allow(clippy::needless_borrows_for_generic_args)]
 
+mod affinity;
 mod balance;
 mod calls;
 mod connect;
+mod conntrack;
 mod count;
 mod direct_return;
 mod dnat;
@@ -25,6 +27,7 @@ mod drops;
 mod edge;
 mod event;
 mod family;
+mod flows;
 mod forward;
 mod fragment;
 mod frame;
@@ -36,10 +39,11 @@ mod getpeername;
 mod icmp_error;
 mod ipv4;
 mod ipv6;
+mod local_socket;
 mod maps;
+mod own_flows;
 mod packet;
 mod pod_ranges;
-mod pod_socket;
 mod policy;
 mod pool;
 mod ports;
@@ -54,9 +58,11 @@ mod sctp;
 mod segments;
 mod sendmsg;
 mod shared_port;
+mod shares;
 mod skb;
 mod snat;
 mod sock;
+mod socket_peers;
 mod stack;
 mod stream;
 mod tcp_packet;

@@ -6,14 +6,15 @@ use aya_ebpf::bindings::BPF_F_NO_PREALLOC;
 use aya_ebpf::macros::map;
 use aya_ebpf::maps::{Array, HashMap, LpmTrie, LruHashMap, PerCpuArray, PerCpuHashMap, RingBuf};
 use skep_abi::{
-    Addr, Affinity, AffinityKey, Backend, Config, CtEntry, CtKey, DropCount, DropKey, Edge, EdgeKey, Flow,
-    FlowKey, Frontend, HeldFragment, LocalEndpoint, Meta, NodeAddr, PodPolicies, PodRecord, PolicyState,
-    PoolAddress, Range, Remote, Service, ServiceKey, SlotKey, SocketKey, StickyBackend, Stream, TcpPeer,
-    Traffic, Tunnel, Uplink, VerdictKey, limits,
+    Account, Addr, Affinity, AffinityKey, Allowance, Backend, Config, CtEntry, CtKey, DropCount, DropKey,
+    Edge, EdgeKey, Flow, FlowKey, HeldFragment, KeptFlow, LocalEndpoint, Meta, NodeAddr, PodPolicies,
+    PodRecord, PolicyState, PoolAddress, Range, Remote, Service, ServiceKey, SlotKey, SocketKey, SocketPeer,
+    Stream, Traffic, Tunnel, Uplink, Usage, VerdictKey, limits,
 };
 
 use skep_abi::quota::Quotas;
 use skep_abi::reject6::Answer;
+use skep_abi::remote::Substitutes;
 
 use crate::packet::Packet;
 
@@ -74,19 +75,28 @@ pub(crate) static TUNNEL: Array<Tunnel> = Array::with_max_entries(1, 0);
 pub(crate) static RANGES: LpmTrie<Range, u8> = LpmTrie::with_max_entries(limits::RANGES, 0);
 
 #[map]
-pub(crate) static AFFINITY: LruHashMap<AffinityKey, Affinity> =
-    LruHashMap::with_max_entries(limits::AFFINITY, 0);
+pub(crate) static SUBSTITUTES: HashMap<u32, Substitutes> =
+    HashMap::with_max_entries(limits::SUBSTITUTES, BPF_F_NO_PREALLOC);
 
 #[map]
-pub(crate) static UDP_REVERSE: LruHashMap<SocketKey, Frontend> =
-    LruHashMap::with_max_entries(limits::UDP_REVERSE, 0);
+pub(crate) static USAGE: HashMap<Account, Usage> =
+    HashMap::with_max_entries(limits::ACCOUNTS, BPF_F_NO_PREALLOC);
 
 #[map]
-pub(crate) static UDP_STICKY: LruHashMap<SocketKey, StickyBackend> =
-    LruHashMap::with_max_entries(limits::UDP_STICKY, 0);
+pub(crate) static ALLOWANCES: HashMap<Account, Allowance> =
+    HashMap::with_max_entries(limits::ACCOUNTS, BPF_F_NO_PREALLOC);
 
 #[map]
-pub(crate) static TCP_PEERS: Array<TcpPeer> = Array::with_max_entries(limits::TCP_PEERS, 0);
+pub(crate) static AFFINITIES: HashMap<AffinityKey, Affinity> =
+    HashMap::with_max_entries(limits::AFFINITIES, BPF_F_NO_PREALLOC);
+
+#[map]
+pub(crate) static SOCKETS: HashMap<SocketKey, SocketPeer> =
+    HashMap::with_max_entries(limits::SOCKETS, BPF_F_NO_PREALLOC);
+
+#[map]
+pub(crate) static FLOWS: HashMap<FlowKey, KeptFlow> =
+    HashMap::with_max_entries(limits::FLOWS, BPF_F_NO_PREALLOC);
 
 #[map]
 pub(crate) static CONNTRACK: HashMap<CtKey, CtEntry> =

@@ -2,7 +2,9 @@
 
 use skep_abi::conntrack::tcp_flags;
 use skep_abi::packet::Tuple;
-use skep_abi::{Addr, DropReason, proto};
+use skep_abi::sequence::Span;
+use skep_abi::snat::Ports;
+use skep_abi::{Addr, CtEntry, CtKey, DropReason, FlowKey, KeptFlow, proto};
 
 /// The side of a packet that is rewritten.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -75,6 +77,22 @@ pub(crate) struct Packet {
     pub(crate) is_first: u8,
     /// 1 if its connection passes the host's network stack while others bypass it, see [`crate::stack`].
     pub(crate) by_stack: u8,
+    /// 1 if network policies have found that its receiver opened the connection.
+    pub(crate) is_reply: u8,
+    /// Of a TCP segment: its sequence number and length.
+    pub(crate) span: Span,
+    /// Room for a key of `CONNTRACK`. This and the following fields are valid only until the function that sets them returns.
+    pub(crate) key: CtKey,
+    /// Room for a new entry.
+    pub(crate) entry: CtEntry,
+    /// The ports from which [`crate::ports::allocate`] selects.
+    pub(crate) ports: Ports,
+    /// How many of those that it has tried belong to the same owner.
+    pub(crate) own_ports: u32,
+    /// The connection that [`crate::policy::check`] looks at.
+    pub(crate) flow_key: FlowKey,
+    /// Its flow.
+    pub(crate) flow: KeptFlow,
 }
 
 impl Packet {
@@ -92,6 +110,7 @@ impl Packet {
         self.source_flags = 0;
         self.is_first = 0;
         self.by_stack = 0;
+        self.is_reply = 0;
         self.tuple.sport = 0;
         self.tuple.dport = 0;
         self.tuple.icmp_type = 0;

@@ -1,10 +1,10 @@
 //! Network policies: the source addresses of packets from pods, and the rules for connections of isolated pods
 //! ([`skep_abi::policy`]). The rules are looked up when a connection begins, and again after they have changed.
 
-use aya_ebpf::bindings::BPF_ANY;
 use aya_ebpf::maps::lpm_trie::Key;
 use aya_ebpf::programs::TcContext;
 use skep_abi::config::flags;
+use skep_abi::conntrack::Sender;
 use skep_abi::pod::endpoint_flags;
 use skep_abi::policy::{
     ANY_CLASS, Opener, Position, is_exempt, is_on_link, pod_flags, rule_set, verdict, verdict_prefix,
@@ -13,11 +13,10 @@ use skep_abi::{Addr, DropReason, Flow, FlowKey, LocalEndpoint, PodPolicies, prot
 
 use crate::family::Family;
 use crate::maps::{
-    BLOCK_CLASSES, ENDPOINTS, NODE_ADDRS, PEER_CLASSES, POD_POLICIES, POLICY, POLICY_FLOWS, VERDICTS, config,
-    netns_cookie,
+    BLOCK_CLASSES, ENDPOINTS, NODE_ADDRS, PEER_CLASSES, POD_POLICIES, POLICY, VERDICTS, config, netns_cookie,
 };
 use crate::packet::{Packed, Packet, source_flags};
-use crate::{skb, untracked};
+use crate::{flows, skb, untracked};
 
 /// Checks the source address of a packet from the pod of an interface, and sets [`Packet::source_flags`].
 #[inline(always)]
@@ -103,7 +102,7 @@ pub(crate) fn check<F: Family>(ctx: &TcContext, packet: &mut Packet, ifindex: u3
 #[inline(never)]
 fn check_connection(
     ctx: &TcContext,
-    packet: &Packet,
+    packet: &mut Packet,
     ifindex: u32,
     sender: Opener,
     may_be_node: u32,
@@ -112,48 +111,69 @@ fn check_connection(
     if packet.is_later_fragment() || !packet.has_ports() && is_exempt(tuple) {
         return Packed::ok(0);
     }
-    // Read before the rules: if they change in the meantime, the next packet is checked again.
-    let epoch = POLICY.get(0).map_or(0, |policy| policy.epoch);
-    let key = FlowKey::new(tuple, sender);
-    let position = Position::of(tuple, packet.tcp_flags);
-    let is_timed = !proto::has_handshake(tuple.proto);
-    let now = if is_timed { skb::now() } else { 0 };
-    let known = POLICY_FLOWS.get_ptr_mut(&key);
-    let likely = match known {
-        Some(flow) => {
-            // SAFETY: an LRU element may be reused for another connection in this moment: then one packet is compared
-            // with that, and its time is wrong. Two CPUs may write times and bits, and either value is right.
-            let flow = unsafe { &mut *flow };
-            let opener = flow.opener_of(position, sender, tuple.proto, now);
-            if flow.is_current(opener, epoch) {
-                if is_timed {
-                    flow.record(opener != sender, now);
-                }
-                return Packed::ok(0);
-            }
-            Some(opener)
-        }
-        None => key.likely_opener(position, sender),
-    };
-    let mut opener = likely.unwrap_or(sender);
-    if is_allowed(&key, ifindex, opener, may_be_node) == 0 {
-        opener = opener.other();
-        if likely.is_some() || is_allowed(&key, ifindex, opener, may_be_node) == 0 {
-            // An existing flow stays: it tells whose rules apply to the next packets.
-            return Packed::err(DropReason::Policy);
-        }
+    packet.flow_key = FlowKey::new(tuple, sender);
+    if is_kept(packet, sender) != 0 {
+        return Packed::ok(0);
     }
-    // The packet claims to be a reply, but its sender chooses ports and flags.
-    if known.is_none() && opener != sender && untracked::is_reply(ctx, packet, ifindex, sender) == 0 {
+    // Read before the rules: if they change in the meantime, the next packet is checked again.
+    let (epoch, now) = (epoch(), skb::now());
+    let (position, protocol) = (Position::of(&packet.tuple, packet.tcp_flags), packet.tuple.proto);
+    let is_known = flows::load(packet);
+    let opener = if is_known != 0 {
+        packet.flow.flow.opener_of(position, sender, protocol, now)
+    } else if position != Position::Later {
+        sender
+    } else if let Some(opener) = untracked::opener(ctx, packet, ifindex, sender) {
+        opener
+    } else {
+        // In doubt, each side sends only what its own rules allow.
+        let is_allowed = is_allowed(&packet.flow_key, ifindex, sender, may_be_node) != 0;
+        return if is_allowed { Packed::ok(0) } else { Packed::err(DropReason::Policy) };
+    };
+    packet.is_reply = u8::from(opener != sender);
+    let flow = &mut packet.flow.flow;
+    if (is_known == 0 || !flow.is_current(opener, epoch))
+        && is_allowed(&packet.flow_key, ifindex, opener, may_be_node) == 0
+    {
+        // An existing flow stays: it tells whose rules apply to the next packets.
         return Packed::err(DropReason::Policy);
     }
-    // SAFETY: as above.
-    let known = known.map(|flow| unsafe { *flow });
-    let mut flow = Flow::allowed(known, opener, epoch, now);
-    flow.record(opener != sender, now);
-    // Without the flow, the next packet is checked as this one was.
-    let _ = POLICY_FLOWS.insert(&key, &flow, u64::from(BPF_ANY));
+    if is_known == 0 || flow.opener != opener as u8 {
+        *flow = Flow::new(opener, position, epoch, now);
+    }
+    flow.epoch = epoch;
+    record(&raw mut packet.flow.flow, packet, now);
+    flows::store(packet, ifindex, is_known);
     Packed::ok(0)
+}
+
+#[inline(always)]
+fn epoch() -> u32 {
+    POLICY.get(0).map_or(0, |policy| policy.epoch)
+}
+
+/// Records a packet of an open connection that the present rules have allowed, and returns 1. Returns 0 for all others, and for the packet
+/// that ends the connection.
+#[inline(never)]
+fn is_kept(packet: &mut Packet, sender: Opener) -> u32 {
+    let Some(flow) = flows::kept(&packet.flow_key) else { return 0 };
+    let now = skb::now();
+    let opener =
+        flow.opener_of(Position::of(&packet.tuple, packet.tcp_flags), sender, packet.tuple.proto, now);
+    if !flow.is_current(opener, epoch()) {
+        return 0;
+    }
+    packet.is_reply = u8::from(opener != sender);
+    record(flow, packet, now);
+    u32::from(!flow.has_ended())
+}
+
+#[inline(never)]
+fn record(flow: *mut Flow, packet: &Packet, now: u32) {
+    let sender = if packet.is_reply != 0 { Sender::Server } else { Sender::Client };
+    let has_data = packet.tuple.proto == proto::TCP && packet.span.len != 0;
+    // SAFETY: the callers pass a flow in a map.
+    unsafe { (*flow).record(packet.tuple.proto, packet.tcp_flags, has_data, sender, now) };
 }
 
 /// Whether the rules of an interface's pod allow a connection that this side opens.

@@ -1,53 +1,95 @@
 //! Port allocation for NAT.
 
-use aya_ebpf::bindings::{BPF_ANY, BPF_NOEXIST};
+use core::ffi::c_void;
+
 use aya_ebpf::helpers::bpf_get_prandom_u32;
-use skep_abi::snat::{ATTEMPTS, Ports, has_port};
-use skep_abi::{Config, CtEntry, CtKey, CtKind, DropReason, proto};
+use skep_abi::snat::{
+    ATTEMPTS, Ports, SCARCE, SPARE_ATTEMPTS, has_port, is_contested, is_hog, is_privileged,
+};
+use skep_abi::{Config, CtKind, DropReason, proto};
 
+use crate::conntrack::{self, EEXIST};
 use crate::maps::CONNTRACK;
-use crate::packet::Packed;
+use crate::packet::{Packed, Packet};
+use crate::{balance, local_socket, shares};
 
-/// Whether SNAT uses a port (network byte order).
+/// Whether SNAT may use a port (network byte order).
 #[inline(always)]
-pub(crate) fn is_snat_port(config: &Config, port: u16) -> bool {
-    has_port(config, u16::from_be(port))
+pub(crate) fn is_snat_port(config: &Config, protocol: u8, port: u16) -> bool {
+    is_privileged(protocol, u16::from_be(port)) || has_port(config, u16::from_be(port))
 }
 
-/// `-EEXIST`: an element has the key.
-const EEXIST: i32 = -17;
-
-/// Inserts the reply entry with a port that no other connection to the same destination uses, preferably the one in
-/// `key`. Returns the port, and sets it in `key`. Entries of ended connections are replaced only for SNAT: for Services,
-/// the forward entry says whether a connection is alive.
+/// Inserts the reply entry [`Packet::entry`] with a port that no other connection to the same destination uses, of the same kind as the
+/// destination port of [`Packet::key`]. Returns the port, and sets it in that key. `ctx` is that of tc or XDP.
 #[inline(never)]
-pub(crate) fn allocate(config: &Config, key: &mut CtKey, reply: &CtEntry) -> Packed {
-    let Some(ports) = Ports::of(config) else { return Packed::err(DropReason::NoPort) };
+pub(crate) fn allocate(ctx: *mut c_void, config: &Config, packet: &mut Packet) -> Packed {
+    let Some(mut ports) = Ports::of(config, packet.key.proto, u16::from_be(packet.key.dport)) else {
+        return Packed::err(DropReason::NoPort);
+    };
+    if packet.key.kind != CtKind::SnatReply as u8 {
+        // A direct connection has the client's own port, and no entry.
+        ports = ports.without_own();
+    }
+    // The verifier does not track values in maps, so it checks each attempt once.
+    (packet.ports, packet.own_ports) = (ports, 0);
     // SAFETY: the helper has no precondition.
     let random = unsafe { bpf_get_prandom_u32() };
-    let own = u16::from_be(key.dport);
-    for attempt in 0..ATTEMPTS {
-        key.dport = ports.candidate(own, random, attempt).to_be();
-        if proto::is_icmp(key.proto) {
-            key.sport = key.dport;
-        }
-        let flags = match CONNTRACK.get_ptr(&*key) {
-            None => BPF_NOEXIST,
-            // SAFETY: a concurrent write can only renew the time of the element, which then is alive.
-            Some(other)
-                if key.kind == CtKind::SnatReply as u8
-                    && unsafe { (*other).releases_port(reply.last_seen) } =>
-            {
-                BPF_ANY
-            }
-            Some(_) => continue,
-        };
-        match CONNTRACK.insert(&*key, reply, u64::from(flags)) {
-            Ok(()) => return Packed::ok(u32::from(key.dport)),
-            // Another CPU inserted it first.
-            Err(EEXIST) => {}
-            Err(_) => return Packed::err(DropReason::TableFull),
+    for attempt in 0..ATTEMPTS + SPARE_ATTEMPTS {
+        let result = try_port(ctx, config, packet, random, attempt);
+        if result.failed() || result.value() != 0 {
+            return result;
         }
     }
+    shares::lacked_port(conntrack::account(packet.entry.owner));
     Packed::err(DropReason::NoPort)
+}
+
+/// One attempt of [`allocate`]; returns 0 if its port is in use.
+#[inline(never)]
+fn try_port(ctx: *mut c_void, config: &Config, packet: &mut Packet, random: u32, attempt: u32) -> Packed {
+    if attempt >= ATTEMPTS && is_hog(packet.own_ports) {
+        return Packed::ok(0);
+    }
+    let (port, key, reply) = (packet.ports.candidate(random, attempt), &mut packet.key, &packet.entry);
+    key.dport = port.to_be();
+    if proto::is_icmp(key.proto) {
+        key.sport = key.dport;
+    }
+    let is_snat = key.kind == CtKind::SnatReply as u8;
+    // SAFETY: a concurrent write can only renew the time of the element, which then is alive.
+    let other = unsafe { CONNTRACK.get(&*key) };
+    if let Some(other) = other {
+        // For Services, the forward entry says whether a connection is alive.
+        let is_free = is_snat
+            && (other.releases_port(reply.last_seen)
+                || attempt >= SCARCE && other.yields_port(key.proto, reply.last_seen));
+        if !is_free {
+            packet.own_ports += u32::from(attempt < ATTEMPTS && other.owner == reply.owner);
+            return Packed::ok(0);
+        }
+    }
+    if is_snat && !proto::is_icmp(key.proto) && is_contested(config, port) && is_of_node(ctx, packet) != 0 {
+        return Packed::ok(0);
+    }
+    let (key, reply) = (&packet.key, &packet.entry);
+    let inserted = match other {
+        None => conntrack::add(key, reply),
+        Some(_) if conntrack::put(key, reply) != 0 => Ok(()),
+        Some(_) => Err(0),
+    };
+    match inserted {
+        Ok(()) => Packed::ok(u32::from(key.dport)),
+        // Another CPU inserted it first.
+        Err(EEXIST) => Packed::ok(0),
+        Err(_) => Packed::err(DropReason::TableFull),
+    }
+}
+
+/// Returns 1 if a socket or a front end of the node gets the packets with [`Packet::key`], else 0.
+#[inline(never)]
+fn is_of_node(ctx: *mut c_void, packet: &Packet) -> u32 {
+    let key = &packet.key;
+    u32::from(
+        balance::service_at(&key.dst, key.dport, key.proto) != 0 || local_socket::of_node(ctx, key) != 0,
+    )
 }

@@ -3,11 +3,9 @@
 
 use aya_ebpf::macros::cgroup_sock_addr;
 use aya_ebpf::programs::SockAddrContext;
-use skep_abi::SocketKey;
 
-use crate::maps::UDP_REVERSE;
-use crate::remote;
 use crate::sock::{self, ALLOW, Family};
+use crate::{remote, socket_peers};
 
 /// UDP over IPv4.
 #[cgroup_sock_addr(recvmsg4)]
@@ -24,9 +22,7 @@ fn skep_recvmsg6(ctx: SockAddrContext) -> i32 {
 #[inline(always)]
 fn recvmsg(ctx: &SockAddrContext, family: Family) -> i32 {
     let (addr, port) = sock::read(ctx, family);
-    let key = SocketKey::new(sock::cookie(ctx), addr, port);
-    // SAFETY: this socket uses the element, so the LRU does not evict it now.
-    if let Some(frontend) = unsafe { UDP_REVERSE.get(key) } {
+    if let Some(frontend) = socket_peers::front_end(sock::cookie(ctx), &addr, port) {
         sock::write(ctx, family, &frontend.addr, frontend.port);
         remote::heard(&addr);
     }

@@ -1,44 +1,60 @@
-//! TCP connections of a pod with per-packet DNAT that reach one backend from one source port: one through a Service, and one directly.
+//! Connections of a client that reach one backend from one source port: one through a Service, and one directly.
 //!
-//! The pod's kernel sees two destinations, so it may use a port for both. The backend could not tell these connections apart. The later one
+//! The client's kernel sees two destinations, so it may use a port for both. The backend could not tell these connections apart. The later one
 //! therefore gets another source port ([`Packet::other_port`]). A direct connection gets conntrack entries for that, with its own
-//! destination as the backend.
+//! destination as the backend. Direct UDP of a pod has no entry that a later flow could find, so it is always the one that changes.
 
-use aya_ebpf::bindings::{BPF_TCP_LISTEN, BPF_TCP_TIME_WAIT};
-use aya_ebpf::programs::TcContext;
-use skep_abi::{Backend, CtKind, proto};
+use core::ffi::c_void;
+
+use skep_abi::{Backend, CtKey, CtKind, proto};
 
 use crate::maps::CONNTRACK;
 use crate::packet::Packet;
-use crate::{dnat_entries, pod_socket, skb};
+use crate::{balance, conntrack, dnat_entries, local_socket, skb};
 
-/// Whether the pod that sent a packet to a Service has a direct connection to this backend from the same port. Sockets in virtual machines and
+/// Whether the client that sent a packet to a Service has a direct connection to this backend from the same port. Sockets in virtual machines and
 /// sandboxes are not found.
 #[inline(never)]
-pub(crate) fn with_direct_connection(ctx: &TcContext, packet: &Packet, backend: &Backend) -> u32 {
+pub(crate) fn with_direct_connection(
+    ctx: *mut c_void,
+    packet: &mut Packet,
+    backend: &Backend,
+    is_pod: u32,
+) -> u32 {
     let tuple = &packet.tuple;
-    if tuple.proto != proto::TCP {
+    packet.key = CtKey::new(CtKind::Direct, backend.addr, tuple.src, backend.port, tuple.sport, tuple.proto);
+    let is_tcp = tuple.proto == proto::TCP;
+    if is_pod != 0 {
+        return u32::from(is_tcp && local_socket::is_connected(local_socket::of_pod(ctx, &packet.key)));
+    }
+    if tuple.proto != proto::SCTP && conntrack::open(&packet.key, skb::now()).is_some() {
+        return 1;
+    }
+    if !is_tcp || !balance::is_node_addr(&backend.addr) {
         return 0;
     }
-    let state = pod_socket::state(ctx, (&tuple.src, tuple.sport), (&backend.addr, backend.port));
-    u32::from(!matches!(state, 0 | BPF_TCP_LISTEN | BPF_TCP_TIME_WAIT))
+    packet.key = CtKey::new(CtKind::Direct, tuple.src, backend.addr, tuple.sport, backend.port, tuple.proto);
+    u32::from(local_socket::is_connected(local_socket::of_node(ctx, &packet.key)))
 }
 
 /// Whether a packet opens a direct connection to a backend, from the port of an open connection to it through a Service. One that has ended
 /// is replaced when the backend answers.
 #[inline(never)]
-pub(crate) fn with_service_connection(packet: &Packet) -> u32 {
+pub(crate) fn with_service_connection(packet: &mut Packet) -> u32 {
     let tuple = &packet.tuple;
     // A pod that reaches itself through a Service gets SNAT, which keeps that connection apart.
-    if tuple.proto != proto::TCP || !packet.opens() || tuple.dst.is(&tuple.src) {
+    if !matches!(tuple.proto, proto::TCP | proto::UDP) || !packet.opens() || tuple.dst.is(&tuple.src) {
         return 0;
     }
-    let other = dnat_entries::other_connection(tuple, &tuple.reply_key(CtKind::ServiceReply), skb::now());
-    u32::from(other.is_some_and(|other| !other.has_ended()))
+    packet.key = tuple.reply_key(CtKind::ServiceReply);
+    let other = dnat_entries::other_connection(tuple, &packet.key, skb::now());
+    // With direct server return, the packets of that connection arrive with the backend's address, too.
+    u32::from(other.is_some_and(|other| !other.is_over() && (other.service != 0 || other.other_port != 0)))
 }
 
-/// Whether a TCP packet to a pod's own address needs another source port.
-#[inline(always)]
-pub(crate) fn needs_other_port(packet: &Packet) -> bool {
-    CONNTRACK.get_ptr(packet.tuple.key(CtKind::Service)).is_some() || with_service_connection(packet) != 0
+/// Returns 1 if a packet to a pod's own address needs another source port, else 0.
+#[inline(never)]
+pub(crate) fn needs_other_port(packet: &mut Packet) -> u32 {
+    packet.key = packet.tuple.key(CtKind::Service);
+    u32::from(CONNTRACK.get_ptr(&packet.key).is_some() || with_service_connection(packet) != 0)
 }

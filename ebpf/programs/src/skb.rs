@@ -5,6 +5,7 @@ use aya_ebpf::helpers::{bpf_redirect, bpf_skb_adjust_room, bpf_skb_change_tail};
 use aya_ebpf::programs::TcContext;
 use skep_abi::neighbor::MacAddr;
 use skep_abi::packet::{ETH_LEN, L4Start};
+use skep_abi::sequence::Span;
 use skep_abi::{Uplink, proto, sctp};
 
 use crate::family::Family;
@@ -156,6 +157,7 @@ fn read_transport<F: Family>(ctx: &impl Frame, packet: &mut Packet) -> bool {
         // The last eight bytes of a TCP header without options: a shorter one has no room for a checksum.
         let Some(rest) = load_at_l4::<F, [u8; 8]>(ctx, packet, 12) else { return false };
         packet.tcp_flags = rest[1];
+        packet.span.len = (packet.end - packet.l4).saturating_sub(u32::from(rest[0] >> 4) * 4);
     }
     if packet.has_ports() && packet.tuple.proto == proto::SCTP {
         // The chunk's whole header: of a first fragment, receivers keep only multiples of eight bytes.
@@ -175,6 +177,7 @@ fn read_ports<F: Family>(ctx: &impl Frame, packet: &mut Packet) -> bool {
     }
     let Some(l4) = load_at_l4::<F, L4Start>(ctx, packet, 0) else { return false };
     packet.has_ports = u8::from(packet.tuple.read_ports(&l4));
+    packet.span = Span { start: l4.sequence_number(), len: 0 };
     true
 }
 

@@ -1,16 +1,18 @@
 //! SNAT, or masquerading: connections that leave the cluster, or go to a backend on another node, get the node's address and a port of
 //! their own.
 
-use aya_ebpf::bindings::{BPF_ANY, BPF_NOEXIST};
+use core::ffi::c_void;
+
+use aya_ebpf::EbpfContext as _;
 use aya_ebpf::programs::TcContext;
 use skep_abi::conntrack::{Sender, state};
 use skep_abi::packet::Tuple;
-use skep_abi::{Addr, Config, CtEntry, CtKey, CtKind, DropReason};
+use skep_abi::{Addr, Config, CtEntry, CtKey, CtKind, DropReason, Owner};
 
 use crate::family::Family;
 use crate::maps::CONNTRACK;
 use crate::packet::{End, Packed, Packet};
-use crate::{balance, fragment, icmp_error, ports, rewrite, skb, stack};
+use crate::{balance, conntrack, fragment, icmp_error, ports, rewrite, shares, skb, stack};
 
 /// Returns 1 if a pod's packet keeps its source because of its destination, else 0. Connections that have SNAT keep it, and so do
 /// those to nodes, whose replies to a pod may take the tunnel.
@@ -30,11 +32,16 @@ fn reply_key(tuple: &Tuple, node: Addr, port: u16) -> CtKey {
     CtKey::new(CtKind::SnatReply, tuple.dst, node, sport, port, tuple.proto)
 }
 
-/// The source port (network byte order) for SNAT to [`Packet::new_addr`]: that of the connection, or a new one.
+/// The source port (network byte order) for SNAT to [`Packet::new_addr`]: that of the connection, or a new one. `ctx` is that of tc or XDP.
 #[inline(always)]
-pub(crate) fn port(config: &Config, packet: &Packet, now: u32) -> Result<u16, DropReason> {
+pub(crate) fn port(
+    ctx: *mut c_void,
+    config: &Config,
+    packet: &mut Packet,
+    now: u32,
+) -> Result<u16, DropReason> {
     let port = match existing_port(packet, now) {
-        0 => allocate_port(config, packet, now).unpack()?,
+        0 => allocate_port(ctx, config, packet, now).unpack()?,
         port => port,
     };
     Ok(port as u16)
@@ -42,29 +49,31 @@ pub(crate) fn port(config: &Config, packet: &Packet, now: u32) -> Result<u16, Dr
 
 /// The port of a connection with SNAT; 0 for a new connection.
 #[inline(never)]
-pub(crate) fn existing_port(packet: &Packet, now: u32) -> u32 {
+pub(crate) fn existing_port(packet: &mut Packet, now: u32) -> u32 {
     let tuple = &packet.tuple;
-    let Some(entry) = CONNTRACK.get_ptr_mut(tuple.key(CtKind::Snat)) else { return 0 };
+    packet.key = tuple.key(CtKind::Snat);
+    let Some(entry) = CONNTRACK.get_ptr_mut(&packet.key) else { return 0 };
     // SAFETY: elements are replaced as a whole; a reused one fails the comparison with its reply entry below.
     let (same, port) = unsafe { ((*entry).addr.is(&packet.new_addr), (*entry).port) };
     if !same {
         return 0;
     }
-    let key = reply_key(tuple, packet.new_addr, port);
-    match CONNTRACK.get_ptr_mut(key) {
+    packet.key = reply_key(tuple, packet.new_addr, port);
+    match CONNTRACK.get_ptr_mut(&packet.key) {
         // SAFETY: as above; both directions may write times and bits, and either value is right.
         Some(reply) if unsafe { (*reply).addr.is(&tuple.src) && (*reply).port == tuple.sport } => unsafe {
             (*entry).touch(now);
-            let next = CtEntry::next_state((*reply).state, tuple.proto, packet.tcp_flags, Sender::Client);
+            let next =
+                conntrack::next_state(packet, (*reply).state, &raw mut (*entry).created, Sender::Client);
             (*reply).set(next & !state::BY_STACK | path(packet), now);
             u32::from(port)
         },
         Some(_) => 0,
         None => {
             // The reply entry is gone: the connection keeps its port.
-            let reply = new_entry(tuple.src, tuple.sport, state::OPENING | path(packet), now);
-            let inserted = CONNTRACK.insert(key, reply, u64::from(BPF_NOEXIST)).is_ok();
-            if inserted { u32::from(port) } else { 0 }
+            // SAFETY: as above.
+            packet.entry = reply_entry(packet, unsafe { (*entry).owner }, now);
+            if conntrack::add(&packet.key, &packet.entry).is_ok() { u32::from(port) } else { 0 }
         }
     }
 }
@@ -76,25 +85,45 @@ fn path(packet: &Packet) -> u16 {
 }
 
 #[inline(always)]
-fn new_entry(addr: Addr, port: u16, state: u16, now: u32) -> CtEntry {
-    CtEntry { addr, port, state, last_seen: now, created: now, ..CtEntry::default() }
+fn reply_entry(packet: &Packet, owner: Owner, now: u32) -> CtEntry {
+    let (addr, port, state) = (packet.tuple.src, packet.tuple.sport, state::OPENING | path(packet));
+    CtEntry { addr, port, state, ..CtEntry::opening(owner, now) }
 }
 
 /// Allocates a port for a new connection.
 #[inline(never)]
-fn allocate_port(config: &Config, packet: &Packet, now: u32) -> Packed {
-    let tuple = &packet.tuple;
-    let mut key = reply_key(tuple, packet.new_addr, tuple.sport);
-    let reply = new_entry(tuple.src, tuple.sport, state::OPENING | path(packet), now);
-    let port = ports::allocate(config, &mut key, &reply);
-    if !port.failed() {
-        let entry = new_entry(packet.new_addr, key.dport, 0, now);
-        if CONNTRACK.insert(tuple.key(CtKind::Snat), entry, u64::from(BPF_ANY)).is_err() {
-            let _ = CONNTRACK.remove(key);
-            return Packed::err(DropReason::TableFull);
-        }
+fn allocate_port(ctx: *mut c_void, config: &Config, packet: &mut Packet, now: u32) -> Packed {
+    prepare(packet, now);
+    if !conntrack::admits(packet.entry.owner) {
+        return Packed::err(DropReason::TableFull);
     }
-    port
+    let port = ports::allocate(ctx, config, packet);
+    if port.failed() || add_forward_entry(packet) != 0 { port } else { Packed::err(DropReason::TableFull) }
+}
+
+/// Sets the key and the entry for replies. An external client's connection has the owner of its DNAT.
+#[inline(never)]
+fn prepare(packet: &mut Packet, now: u32) {
+    let tuple = &packet.tuple;
+    let mut owner = shares::pod_or(&tuple.src, Owner::NODE);
+    if owner == Owner::NODE {
+        packet.key = tuple.reply_key(CtKind::ServiceReply);
+        // SAFETY: BPF_F_NO_PREALLOC: an element is freed only after a grace period.
+        owner = unsafe { CONNTRACK.get(&packet.key) }.map_or(owner, |reply| reply.owner);
+    }
+    packet.key = reply_key(tuple, packet.new_addr, tuple.sport);
+    packet.entry = reply_entry(packet, owner, now);
+}
+
+/// Completes [`allocate_port`] after the reply entry was added. Returns 0 if the table is full.
+#[inline(never)]
+fn add_forward_entry(packet: &mut Packet) -> u32 {
+    (packet.entry.addr, packet.entry.port, packet.entry.state) = (packet.new_addr, packet.key.dport, 0);
+    let is_added = conntrack::put(&packet.tuple.key(CtKind::Snat), &packet.entry);
+    if is_added == 0 {
+        conntrack::remove(&packet.key);
+    }
+    is_added
 }
 
 /// Restores the pod's address in a reply to a connection with SNAT, or in an ICMP error about it. Returns 1 for such a
@@ -104,7 +133,7 @@ pub(crate) fn unsnat_reply<F: Family>(ctx: &TcContext, config: &Config, packet: 
     if !packet.has_ports() {
         return icmp_error::inbound::<F>(ctx, packet, CtKind::SnatReply);
     }
-    if !ports::is_snat_port(config, packet.tuple.dport) {
+    if !ports::is_snat_port(config, packet.tuple.proto, packet.tuple.dport) {
         return Packed::ok(0);
     }
     let now = skb::now();
@@ -120,11 +149,11 @@ pub(crate) fn unsnat_reply<F: Family>(ctx: &TcContext, config: &Config, packet: 
 /// Sets the original source of a reply as its new destination. Returns 1 for such a reply, else 0.
 #[inline(never)]
 pub(crate) fn find_source(packet: &mut Packet, now: u32) -> u32 {
-    let tuple = &packet.tuple;
-    let Some(entry) = CONNTRACK.get_ptr_mut(tuple.key(CtKind::SnatReply)) else { return 0 };
+    packet.key = packet.tuple.key(CtKind::SnatReply);
+    let Some(entry) = CONNTRACK.get_ptr_mut(&packet.key) else { return 0 };
     // SAFETY: as in `existing_port`.
     unsafe {
-        (*entry).record(tuple.proto, packet.tcp_flags, Sender::Server, now);
+        conntrack::record(entry, &raw mut (*entry).created, packet, Sender::Server, now);
         packet.new_addr = (*entry).addr;
         packet.new_port = (*entry).port;
         packet.by_stack = u8::from((*entry).state & state::BY_STACK != 0);
@@ -147,7 +176,7 @@ pub(crate) fn snat<F: Family>(
     let now = skb::now();
     packet.new_addr = node;
     packet.by_stack = u8::from(stack::was_passed(ctx, config));
-    packet.new_port = port(config, packet, now)?;
+    packet.new_port = port(ctx.as_ptr(), config, packet, now)?;
     if packet.has_more_fragments() {
         fragment::remember(packet, End::Source, now);
     }

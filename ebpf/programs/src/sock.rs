@@ -9,10 +9,11 @@ use aya_ebpf::programs::SockAddrContext;
 use skep_abi::config::flags;
 use skep_abi::packet::is_loopback;
 use skep_abi::service::Origin;
-use skep_abi::{Addr, AffinityKey, SocketKey, proto};
+use skep_abi::socket::frontend_flags;
+use skep_abi::{Addr, AffinityKey, Frontend, SocketPeer, proto};
 
 use crate::balance::{self, SelectedBackend, Selection};
-use crate::{drops, edge, maps, remote};
+use crate::{drops, edge, maps, record, remote, socket_peers};
 
 /// Hook result: the call continues.
 pub(crate) const ALLOW: i32 = 1;
@@ -104,13 +105,11 @@ pub(crate) fn is_connected(ctx: &SockAddrContext) -> bool {
     unsafe { (*(*ctx.sock_addr).__bindgen_anon_1.sk).state == BPF_TCP_ESTABLISHED }
 }
 
-/// For a UDP socket that uses a peer's own address: replies keep their source, also if it has reached that peer through a Service.
+/// Whether a socket has its port already.
 #[inline(always)]
-pub(crate) fn forget_frontend(peer: &SocketKey) {
-    // Unlike the removal, the lookup takes no lock.
-    if maps::UDP_REVERSE.get_ptr(peer).is_some() {
-        let _ = maps::UDP_REVERSE.remove(peer);
-    }
+fn is_bound(ctx: &SockAddrContext) -> bool {
+    // SAFETY: as above.
+    unsafe { (*(*ctx.sock_addr).__bindgen_anon_1.sk).src_port != 0 }
 }
 
 /// The client of a socket call.
@@ -216,22 +215,13 @@ fn in_cgroup(id: u64) -> bool {
 /// In network byte order.
 const DNS_PORT: u16 = 53u16.to_be();
 
-/// What to do with a call.
-pub(crate) enum Verdict {
-    /// Continue unchanged.
-    LeaveAlone,
-    /// Fail.
-    Refuse,
-    /// Connect to a backend.
-    To(SelectedBackend),
-}
-
 /// The destination of a call.
-struct Call {
-    addr: Addr,
-    port: u16,
-    protocol: u8,
-    is_connected: bool,
+pub(crate) struct Call {
+    pub(crate) addr: Addr,
+    pub(crate) port: u16,
+    pub(crate) protocol: u8,
+    /// Whether the socket is connected, so that the destination may be one that a hook has selected.
+    pub(crate) is_to_peer: bool,
 }
 
 /// Results of [`select`].
@@ -241,30 +231,60 @@ mod selected {
     pub(super) const BACKEND: u32 = 2;
 }
 
-/// Selects a backend for a call. Where the Service would drop packets, the call continues, and they are dropped at tc.
-/// Loopback addresses in a pod are the pod's own.
+/// Replaces a Service's address in a call by a backend's. A UDP socket keeps its backend as long as the Service has it and does not exclude
+/// it, whichever call it uses. Where the Service would drop packets, the call continues, and they are dropped at tc.
 #[inline(always)]
-pub(crate) fn choose(
-    ctx: &SockAddrContext,
-    addr: Addr,
-    port: u16,
-    protocol: u8,
-    is_connected: bool,
-) -> Verdict {
-    let (call, mut chosen) = (Call { addr, port, protocol, is_connected }, SelectedBackend::default());
-    match select(ctx, &call, &mut chosen) {
-        selected::BACKEND => {
-            if !remote::admits(&chosen.backend) {
-                select_other(ctx, &call, &mut chosen);
+pub(crate) fn translate(ctx: &SockAddrContext, family: Family, call: &Call) -> i32 {
+    let (is_udp, mut chosen) = (call.protocol == proto::UDP, SelectedBackend::default());
+    if !is_udp || find_kept(ctx, call, &mut chosen) == 0 {
+        match select(ctx, call, &mut chosen) {
+            selected::BACKEND => {}
+            selected::REFUSAL => return refuse(ctx, &call.addr, call.port, call.protocol),
+            _ => {
+                if is_udp && !call.is_to_peer {
+                    socket_peers::note_use(cookie(ctx), &call.addr, call.port, &call.addr, call.port);
+                }
+                return ALLOW;
             }
-            Verdict::To(chosen)
         }
-        selected::REFUSAL => Verdict::Refuse,
-        _ => Verdict::LeaveAlone,
+        if !remote::admits(&chosen.backend) {
+            select_other(ctx, call, &mut chosen);
+        }
+        record!(ctx, "service {} to backend {}", chosen.backend.service, chosen.id);
+        keep(ctx, call, &chosen);
+    }
+    let backend = &chosen.backend;
+    if is_udp {
+        socket_peers::note_use(cookie(ctx), &backend.addr, backend.port, &call.addr, call.port);
+    }
+    write(ctx, family, &backend.addr, backend.port);
+    ALLOW
+}
+
+/// Sets the backend that a UDP socket has used for this destination. Returns 0 if it needs another one.
+#[inline(never)]
+fn find_kept(ctx: &SockAddrContext, call: &Call, chosen: &mut SelectedBackend) -> u32 {
+    let Some(peer) = socket_peers::at_front_end(cookie(ctx), &call.addr, call.port) else { return 0 };
+    let Some(kept) = balance::backend(peer.backend, peer.frontend.service) else { return 0 };
+    *chosen = kept;
+    u32::from(remote::admits(&chosen.backend))
+}
+
+/// Stores the backend of a socket, and counts it for UDP.
+#[inline(never)]
+fn keep(ctx: &SockAddrContext, call: &Call, chosen: &SelectedBackend) {
+    let (backend, is_udp) = (&chosen.backend, call.protocol == proto::UDP);
+    let flags = if is_udp { frontend_flags::UDP } else { 0 };
+    let frontend = Frontend { addr: call.addr, port: call.port, flags, service: backend.service };
+    let owner = socket_peers::owner(netns(ctx));
+    let peer = SocketPeer { addr: backend.addr, port: backend.port, owner, backend: chosen.id, frontend };
+    socket_peers::store(cookie(ctx), &peer);
+    if is_udp {
+        edge::udp(netns(ctx), backend);
     }
 }
 
-/// [`balance::select_backend`] with a stack frame of its own.
+/// [`balance::select_backend`] with a stack frame of its own. Loopback addresses in a pod are the pod's own.
 #[inline(never)]
 fn select(ctx: &SockAddrContext, call: &Call, chosen: &mut SelectedBackend) -> u32 {
     let node_netns = maps::config().map_or(0, |config| config.netns_cookie);
@@ -273,11 +293,13 @@ fn select(ctx: &SockAddrContext, call: &Call, chosen: &mut SelectedBackend) -> u
     if loopback && !of_node {
         return selected::NOTHING;
     }
-    // A socket cannot be connected to another backend later. Resolvers use a new one for each query, and would fill the table.
-    let outlasts_backend = call.is_connected && call.port != DNS_PORT;
-    let is_left_to_tc = call.protocol == proto::UDP
-        && (outlasts_backend
-            || maps::config().is_some_and(|config| config.flags & flags::UDP_BY_PACKET != 0));
+    // Only tc can give a connection another source port, and a UDP socket another backend. The kernel selects the port of an unbound TCP
+    // socket for the backend. Resolvers use a new socket for each query, and would fill the table.
+    let is_left_to_tc = if call.protocol == proto::UDP {
+        call.port != DNS_PORT || maps::config().is_some_and(|config| config.flags & flags::UDP_BY_PACKET != 0)
+    } else {
+        is_bound(ctx)
+    };
     let client = Client { ctx, of_node, v4: call.addr.is_v4(), is_left_to_tc };
     match balance::select_backend(&call.addr, call.port, call.protocol, &client) {
         Selection::Backend(found) => {
@@ -304,7 +326,7 @@ pub(crate) const EHOSTUNREACH: i32 = 113;
 
 /// Refuses the call to this address like a closed port.
 #[inline(always)]
-pub(crate) fn refuse(ctx: &SockAddrContext, addr: &Addr, port: u16, protocol: u8) -> i32 {
+fn refuse(ctx: &SockAddrContext, addr: &Addr, port: u16, protocol: u8) -> i32 {
     let netns = netns(ctx);
     drops::call(netns, addr, port, protocol);
     edge::refused(netns, addr, port, protocol);

@@ -1,17 +1,17 @@
 //! Connections that pass the host's network stack while others bypass it ([`crate::forward`]). Netfilter may have translated them, as
 //! for ports that Docker publishes, and can restore the addresses of replies only if these take the same path.
 
-use aya_ebpf::bindings::{BPF_ANY, BPF_F_INGRESS};
+use aya_ebpf::bindings::BPF_F_INGRESS;
 use aya_ebpf::helpers::bpf_redirect;
 use aya_ebpf::programs::TcContext;
 use skep_abi::config::flags;
-use skep_abi::conntrack::{Sender, state};
-use skep_abi::{Config, CtEntry, CtKind};
+use skep_abi::conntrack::Sender;
+use skep_abi::{Config, CtEntry, CtKind, Owner};
 
 use crate::family::Family;
 use crate::maps::CONNTRACK;
 use crate::packet::Packet;
-use crate::{balance, fragment, icmp_error, skb};
+use crate::{balance, conntrack, fragment, icmp_error, shares, skb};
 
 /// The first word of the control buffer of a redirected packet. The network stack clears that buffer.
 const REDIRECTED: u32 = 0x736b_6570;
@@ -86,17 +86,19 @@ pub(crate) fn track<F: Family>(ctx: &TcContext, config: &Config, packet: &mut Pa
 }
 
 #[inline(never)]
-fn update(packet: &Packet) {
-    let (tuple, key) = (&packet.tuple, packet.tuple.reply_key(CtKind::Stack));
-    match CONNTRACK.get_ptr_mut(&key) {
+fn update(packet: &mut Packet) {
+    packet.key = packet.tuple.reply_key(CtKind::Stack);
+    let (tuple, key) = (&packet.tuple, &packet.key);
+    match CONNTRACK.get_ptr_mut(key) {
         Some(entry) if packet.by_stack != 0 => renew(entry, packet, Sender::Client),
         // Another connection uses the same ports.
-        Some(_) => drop(CONNTRACK.remove(&key)),
+        Some(_) => conntrack::remove(key),
         // Packets to the node's own addresses are never redirected.
         None if packet.by_stack != 0 && packet.opens() && !balance::is_node_addr(&tuple.src) => {
-            let now = skb::now();
-            let entry = CtEntry { state: state::OPENING, last_seen: now, created: now, ..CtEntry::default() };
-            let _ = CONNTRACK.insert(&key, &entry, u64::from(BPF_ANY));
+            packet.entry = CtEntry::opening(shares::pod_or(&tuple.dst, Owner::NODE), skb::now());
+            if conntrack::admits(packet.entry.owner) {
+                let _ = conntrack::add(key, &packet.entry);
+            }
         }
         None => {}
     }
@@ -104,8 +106,8 @@ fn update(packet: &Packet) {
 
 #[inline(always)]
 fn renew(entry: *mut CtEntry, packet: &Packet, sender: Sender) {
-    // SAFETY: both directions may write times and bits, and either value is right.
-    unsafe { (*entry).record(packet.tuple.proto, packet.tcp_flags, sender, skb::now()) };
+    // SAFETY: the pointer is that of an element.
+    unsafe { conntrack::record_single(entry, packet, sender, skb::now()) };
 }
 
 /// Sets [`Packet::by_stack`] for a packet of a pod, if it is a reply to one that [`track`] has stored, or an ICMP error about it.

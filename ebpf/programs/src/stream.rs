@@ -16,15 +16,14 @@ use aya_ebpf::programs::SockOpsContext;
 use skep_abi::socket::frontend_flags;
 use skep_abi::stream::{micros, payload, tcp_state};
 use skep_abi::{
-    Addr, Config, CtKey, CtKind, EdgeKey, Event, EventKind, Stream, TcpPeer, config::flags, ipv6, packet,
-    proto,
+    Addr, Config, CtEntry, CtKey, CtKind, EdgeKey, Event, EventKind, Frontend, Owner, SocketPeer, Stream,
+    config::flags, ipv6, packet, proto, snat,
 };
 
 use crate::maps::{
-    CONNTRACK, ENDPOINTS, NAMESPACES, NODE_ADDRS, NODES, PODS_CGROUP, STREAMS, TCP_PEERS, config,
-    has_netns_cookie,
+    CONNTRACK, ENDPOINTS, NAMESPACES, NODE_ADDRS, NODES, PODS_CGROUP, STREAMS, config, has_netns_cookie,
 };
-use crate::{edge, event, pod_ranges, ports, remote};
+use crate::{edge, event, pod_ranges, remote, shares, socket_peers};
 
 /// Result of the program: the kernel continues with its own defaults.
 const CONTINUE: u32 = 1;
@@ -236,7 +235,10 @@ fn client_closed(ops: *mut bpf_sock_ops, state: u32) {
     let (acknowledged, received) = (field!(ops, bytes_acked), field!(ops, bytes_received));
     let answers = field!(ops, segs_in);
     // SAFETY: the helper takes the context.
-    let element = find(unsafe { bpf_get_socket_cookie(ops.cast()) });
+    let cookie = unsafe { bpf_get_socket_cookie(ops.cast()) };
+    let element = find(cookie);
+    // No hook runs when the kernel closes a socket of its own, such as a subflow of MPTCP.
+    socket_peers::forget(cookie);
     // The socket may have its flags from an earlier connection.
     if is_loopback(&ends.remote) || state == tcp_state::SYN_SENT && element.is_none() {
         return;
@@ -306,23 +308,23 @@ fn find_backend(connection: &mut Event, cookie: u64) {
     let key = CtKey::new(CtKind::Service, edge.client, edge.server, port, edge.port, proto::TCP);
     // SAFETY: BPF_F_NO_PREALLOC: an element is freed only after a grace period.
     let Some(entry) = (unsafe { CONNTRACK.get(&key) }) else { return };
-    if cookie != 0
-        && let Some(element) = TCP_PEERS.get_ptr_mut(TcpPeer::index(cookie))
-    {
-        // SAFETY: as in `connect`. Field by field, which uses no stack.
-        unsafe {
-            (*element).peer.cookie = cookie;
-            (*element).peer.addr = entry.addr;
-            (*element).peer.port = entry.port;
-            (*element).frontend.addr = edge.server;
-            (*element).frontend.port = edge.port;
-            (*element).frontend.flags = frontend_flags::BY_PACKET;
-            (*element).frontend.service = entry.service;
-        }
+    if cookie != 0 {
+        keep_backend(cookie, edge, entry);
     }
     edge.server = entry.addr;
     edge.port = entry.port;
     edge.service = entry.service;
+}
+
+#[inline(never)]
+fn keep_backend(cookie: u64, edge: &EdgeKey, entry: &CtEntry) {
+    let flags = frontend_flags::BY_PACKET;
+    let frontend = Frontend { addr: edge.server, port: edge.port, flags, service: entry.service };
+    let owner = shares::pod_or(&edge.client, Owner::NODE);
+    socket_peers::store(
+        cookie,
+        &SocketPeer { addr: entry.addr, port: entry.port, owner, backend: entry.backend, frontend },
+    );
 }
 
 /// What happened to a connection, without figures.
@@ -373,7 +375,7 @@ fn is_internal(config: &Config, ends: &Ends) -> bool {
 fn is_from_outside(config: &Config, ends: &Ends) -> bool {
     let client = &ends.remote;
     let has_snat_port =
-        ports::is_snat_port(config, ends.remote_port) && pod_ranges::contain(config, &ends.local);
+        snat::has_port(config, u16::from_be(ends.remote_port)) && pod_ranges::contain(config, &ends.local);
     let is_from_pod = pod_ranges::contain(config, client);
     // Most clients are pods, which need no lookup.
     if is_from_pod && !has_snat_port {
@@ -407,16 +409,7 @@ fn is_link_local(addr: &Addr) -> bool {
 /// none.
 #[inline(always)]
 fn service_of(cookie: u64, ends: &Ends) -> u32 {
-    match TCP_PEERS.get(TcpPeer::index(cookie)) {
-        Some(entry)
-            if entry.peer.cookie == cookie
-                && entry.peer.port == ends.remote_port
-                && entry.peer.addr.is(&ends.remote) =>
-        {
-            entry.frontend.service
-        }
-        _ => 0,
-    }
+    socket_peers::front_end(cookie, &ends.remote, ends.remote_port).map_or(0, |frontend| frontend.service)
 }
 
 /// Stores a connection in a free element of `STREAMS`, or in place of another one.
@@ -429,7 +422,11 @@ fn remember(stream: Stream) {
         // cookies would have to be far apart.
         unsafe {
             let user = (*element).cookie;
-            if user == 0 || user == stream.cookie || attempt == last {
+            let is_free = user == 0 || user == stream.cookie;
+            if is_free || attempt == last {
+                if !is_free {
+                    event::omit();
+                }
                 return element.write(stream);
             }
         }

@@ -16,7 +16,8 @@ use crate::maps::{CONNTRACK, SERVICES, config};
 use crate::packet::{End, Packet};
 use crate::skb::{self, DROP, NEXT};
 use crate::{
-    balance, direct_return, dnat, drops, forward, fragment, pool, record, rewrite, snat, stack, tunnel,
+    balance, conntrack, direct_return, dnat, drops, forward, fragment, own_flows, pool, record, rewrite,
+    snat, stack, tunnel,
 };
 
 /// Egress of an uplink.
@@ -88,20 +89,31 @@ fn nat<F: Family>(
         }
         fragment::keep_source(packet);
     } else if from_pod {
-        let echo_reply = packet.tuple.is_echo() && packet.tuple.icmp_type == F::ECHO_REPLY;
-        if is_direct(packet) || echo_reply || snat::is_exempt(packet) != 0 {
+        let is_reply =
+            if packet.tuple.is_echo() { packet.tuple.icmp_type == F::ECHO_REPLY } else { is_direct(packet) };
+        if is_reply || snat::is_exempt(packet) != 0 {
             fragment::keep_source(packet);
             return Ok(());
         }
     } else if F::is_service(config, &packet.tuple.dst) {
         return refuse_service(&packet.tuple);
     } else if packet.tuple.src.is(&F::snat_addr(uplink)) {
-        return Ok(());
+        if packet.tuple.is_echo() && packet.tuple.icmp_type == F::ECHO_REPLY {
+            return Ok(());
+        }
+        if own_flows::needs_snat(config, packet) == 0 {
+            own_flows::track(packet);
+            return Ok(());
+        }
     } else {
         if packet.opens() && dnat::replaces_ended(packet) != 0 {
             return Ok(());
         }
-        let Some(reply) = dnat::reply_entry_of(&packet.tuple) else { return Ok(()) };
+        let Some(reply) = dnat::reply_entry_of(&packet.tuple) else {
+            // The node may have further addresses.
+            own_flows::track(packet);
+            return Ok(());
+        };
         packet.new_addr = F::snat_addr(uplink);
         if direct_return::forward_without_snat::<F>(ctx, config, packet, reply) != 0 {
             return Ok(());
@@ -125,8 +137,7 @@ fn refuse_service(tuple: &Tuple) -> Result<(), DropReason> {
 #[inline(always)]
 fn is_direct(packet: &Packet) -> bool {
     let Some(entry) = CONNTRACK.get_ptr_mut(packet.tuple.key(CtKind::Direct)) else { return false };
-    let now = skb::now();
-    // SAFETY: both directions may write times and bits, and either value is right.
-    unsafe { (*entry).record(packet.tuple.proto, packet.tcp_flags, Sender::Server, now) };
+    // SAFETY: the pointer is that of an element.
+    unsafe { conntrack::record_single(entry, packet, Sender::Server, skb::now()) };
     true
 }

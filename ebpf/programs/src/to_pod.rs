@@ -9,7 +9,7 @@ use skep_abi::neighbor::MacAddr;
 use skep_abi::packet::{ETH_LEN, is_vlan};
 use skep_abi::pod::{DIR_RX, endpoint_flags};
 use skep_abi::policy::Opener;
-use skep_abi::{Config, DropReason, LocalEndpoint, config::flags};
+use skep_abi::{Config, DropReason, LocalEndpoint, config::flags, proto};
 
 use crate::family::Family;
 use crate::ipv4::V4;
@@ -17,7 +17,7 @@ use crate::ipv6::V6;
 use crate::maps::{ENDPOINTS, config};
 use crate::packet::{Packed, Packet};
 use crate::skb::NEXT;
-use crate::{count, dnat, drops, frame, policy, record, skb, stack};
+use crate::{count, dnat, drops, frame, own_flows, policy, record, skb, stack};
 
 /// Egress of the host's side of a pod's veth pair.
 #[classifier]
@@ -48,6 +48,13 @@ fn to_pod<F: Family>(ctx: &TcContext, ifindex: u32, packet: &mut Packet) -> Resu
     let endpoint = unsafe { ENDPOINTS.get(&packet.tuple.dst) };
     if policy::is_isolated(endpoint, ifindex) {
         policy::check::<F>(ctx, packet, ifindex, Opener::Peer).unpack()?;
+    }
+    if packet.tuple.proto == proto::UDP
+        && skb::ingress_ifindex(ctx) == 0
+        && skb::transport::<F>(ctx, packet)
+        && packet.has_ports()
+    {
+        own_flows::track(packet);
     }
     if let Some(config) = config() {
         stack::track::<F>(ctx, config, packet);

@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use skep_abi::{Flow, FlowKey, proto};
+use skep_abi::{Flow, FlowKey, KeptFlow, proto};
 
 use crate::error::Result;
 use crate::pins::{Pins, syscall};
@@ -18,17 +18,14 @@ pub(crate) type PodNamespaces = HashMap<u32, PathBuf>;
 pub(crate) fn peers(pins: &Pins, pods: &PodNamespaces) -> Result<BTreeSet<IpAddr>> {
     let mut peers = BTreeSet::new();
     let now = conntrack::now()?;
-    batch::for_each::<FlowKey, Flow>(pins, "POLICY_FLOWS", |key, flow| {
-        // The table does not tell when connections with a handshake end.
-        let is_open = match key.proto {
-            proto::TCP => false,
-            protocol if proto::has_handshake(protocol) => true,
-            protocol => !flow.expired(protocol, now),
-        };
-        if is_open {
+    let mut add = |key: &FlowKey, flow: &Flow| {
+        // For TCP, the sockets also show connections that are older than the policies, and those that have ended without a packet.
+        if key.proto != proto::TCP && !flow.has_ended() && !flow.activity(key.proto).expired(now) {
             peers.insert(key.peer.into());
         }
-    })?;
+    };
+    batch::for_each::<FlowKey, KeptFlow>(pins, "FLOWS", |key, kept| add(key, &kept.flow))?;
+    batch::for_each::<FlowKey, Flow>(pins, "POLICY_FLOWS", add)?;
     namespaces::in_files(pods.values().map(|file| (file.clone(), ())), |()| {
         let diag = SockDiag::open().map_err(syscall("socket", "sock_diag"))?;
         let sockets = diag.connected_to(proto::TCP, 0);

@@ -1,20 +1,22 @@
-//! Expiry of conntrack entries. Pure: decides by an entry, that of the other direction, and the time.
+//! Expiry of conntrack entries and flows. Pure: decides by an entry, that of the other direction, and the time.
 //!
 //! A connection has an entry for each direction. One of them has the connection's state, and decides for both; the
 //! other one is only checked if the first is missing.
 //!
-//! In a nearly full table, connections that are being opened or closed do not wait for their timeout: anyone can open
-//! any number of them from forged addresses, and new connections would be refused. Those that only one side has closed
-//! wait for a shorter time, and established ones for two hours instead of a day.
+//! In a nearly full table, connections that have ended or have had no real exchange do not wait for their timeout: anyone can open
+//! any number of them, and new connections would be refused. If their owner is large, those that only one side has closed
+//! wait for a shorter time, too, and established ones for two hours instead of a day.
 //!
 //! Before the programs are removed, connections that have ended do not wait either ([`Removal::Ended`]).
 
-use skep_abi::conntrack::state;
+use skep_abi::conntrack::{Activity, has_ended, is_over, state};
 use skep_abi::{CtEntry, CtKey, CtKind, proto};
 
 /// Seconds without packets after which a connection that is being opened or closed is removed from a nearly full table.
 /// The clock counts whole seconds, so this is at least one.
 const HANDSHAKE: u32 = 2;
+/// The same for a small owner's connection without a real exchange, which may still wait for a slow server.
+const UNANSWERED: u32 = 10;
 /// The same timeout for a half-closed connection.
 const HALF_CLOSED: u32 = 120;
 /// The same for an established connection, whose peers may be gone: what RFC 5382 (REQ-5) requires of a NAT.
@@ -28,8 +30,12 @@ const SILENCE: u32 = 2;
 pub(crate) enum Removal {
     /// Expired entries.
     Expired,
+    /// Also entries that nobody waits for: the table is nearly full, but their owner is small.
+    Unused,
     /// Also entries of connections that are being opened or closed: the table is nearly full.
     NearlyFull,
+    /// Entries that were idle for this many seconds, whatever their state.
+    Idle(u32),
     /// Also entries of closed connections.
     Ended,
 }
@@ -81,25 +87,25 @@ const fn is_half_closed(state: u16) -> bool {
     state & (state::OPENING | state::RST) == 0 && sides != 0 && sides != state::CLOSED
 }
 
-/// Whether an entry has the state of a connection that was not used for some time, which is short unless it is established.
-fn gives_way(key: &CtKey, entry: &CtEntry, now: u32) -> bool {
-    let has_state =
-        [CtKind::Service, CtKind::SnatReply, CtKind::Direct, CtKind::Stack].map(|kind| kind as u8);
-    let changing = state::OPENING | state::FIN | state::RST;
-    let is_open = entry.state & state::REPLIED != 0
-        && (!proto::has_handshake(key.proto) || entry.state & changing == 0);
-    let limit = if is_half_closed(entry.state) { HALF_CLOSED } else { HANDSHAKE };
-    let limit = if is_open { ESTABLISHED } else { limit };
-    has_state.contains(&key.kind) && now.saturating_sub(entry.last_seen) >= limit
-}
-
-/// Whether a connection has ended, by the entry with its state. Datagrams have no end, and with direct server return the programs do not
-/// see the server close: such connections count as ended when they are idle.
-const fn has_ended(protocol: u8, entry: &CtEntry, now: u32) -> bool {
-    let sides = entry.state & state::CLOSED;
-    let is_silent = now.saturating_sub(entry.last_seen) >= SILENCE;
-    let shows_end = proto::has_handshake(protocol) && (sides != 0 || entry.state & state::FIN == 0);
-    entry.has_ended() || !shows_end && is_silent
+/// Whether the entry with the state of a connection is to be removed.
+pub(crate) fn is_due(activity: &Activity, now: u32, removal: Removal) -> bool {
+    let is_ending = is_over(activity.state);
+    let limit = match removal {
+        Removal::Expired => u32::MAX,
+        Removal::Unused if is_ending => HANDSHAKE,
+        Removal::Unused if activity.is_assured() => u32::MAX,
+        Removal::Unused => UNANSWERED,
+        Removal::NearlyFull if is_ending || !activity.is_assured() => HANDSHAKE,
+        Removal::NearlyFull if is_half_closed(activity.state) => HALF_CLOSED,
+        Removal::NearlyFull => ESTABLISHED,
+        Removal::Idle(seconds) if is_ending || !activity.is_assured() => seconds.min(HANDSHAKE),
+        Removal::Idle(seconds) => seconds,
+        Removal::Ended if has_ended(activity.state) => 0,
+        // Datagrams have no end, and with direct server return the programs do not see the server close.
+        Removal::Ended if is_ending || !proto::has_handshake(activity.protocol) => SILENCE,
+        Removal::Ended => u32::MAX,
+    };
+    activity.idle(now) >= limit || activity.expired(now)
 }
 
 /// Decides about an entry at `now` (seconds of the monotonic clock). `other` looks up the other direction if that is
@@ -112,12 +118,11 @@ pub(crate) fn verdict<E>(
     other: impl FnOnce(&CtKey) -> Result<Option<CtEntry>, E>,
 ) -> Result<Verdict, E> {
     let decides = changes_destination(key) == Some(true);
-    let is_due = match removal {
-        Removal::Expired => false,
-        Removal::NearlyFull => gives_way(key, entry, now),
-        Removal::Ended => decides && has_ended(key.proto, entry, now),
+    let applies = match removal {
+        Removal::Ended => decides,
+        _ => changes_destination(key) != Some(false),
     };
-    if !is_due && !entry.expired(key.proto, now) {
+    if !is_due(&entry.activity(key.proto), now, if applies { removal } else { Removal::Expired }) {
         return Ok(Verdict::Keep);
     }
     let Some(at) = other_direction(key, entry) else { return Ok(Verdict::Remove) };
@@ -239,10 +244,24 @@ mod tests {
         for protocol in [proto::TCP, proto::SCTP] {
             assert_eq!(decide_nearly_full(&with_snat(protocol, replied, 1000), 1200), [Keep, Keep]);
         }
-        // The bit has no meaning for protocols without a handshake.
-        let asked = |state| with_snat(proto::UDP, state | state::OPENING, 1000);
-        assert_eq!(decide_nearly_full(&asked(replied), 1002), [Keep, Keep]);
-        assert_eq!(decide_nearly_full(&asked(0), 1002), [Keep, RemoveBoth]);
+    }
+
+    #[test]
+    fn datagrams_make_room_unless_they_are_a_stream_with_replies() {
+        use Verdict::{Keep, RemoveBoth};
+        let flow = |state, created| {
+            with_snat(proto::UDP, state | state::OPENING, 1000)
+                .map(|(key, entry)| (key, CtEntry { created, ..entry }))
+        };
+        let stream = flow(state::REPLIED, 998);
+        for table in [flow(state::REPLIED, 999), flow(0, 900)] {
+            assert_eq!(decide_nearly_full(&table, 1002), [Keep, RemoveBoth]);
+            assert_eq!(decide_by(Removal::Unused, &table, 1009), [Keep, Keep], "its owner is small");
+            assert_eq!(decide_by(Removal::Unused, &table, 1010), [Keep, RemoveBoth]);
+        }
+        assert_eq!(decide_nearly_full(&stream, 1100), [Keep, Keep]);
+        assert_eq!(decide_by(Removal::Idle(64), &stream, 1063), [Keep, Keep]);
+        assert_eq!(decide_by(Removal::Idle(64), &stream, 1064), [Keep, RemoveBoth]);
     }
 
     #[test]

@@ -10,10 +10,10 @@
 
 mod attach;
 mod batch;
+mod cleaner;
 mod config;
 mod connected;
 mod conntrack;
-mod conntrack_cleaner;
 mod copy;
 mod dataplane;
 mod drain;
@@ -57,6 +57,7 @@ mod programs;
 mod raw_map;
 mod reconnect;
 mod remotes;
+mod replaced_maps;
 mod report;
 mod room;
 mod route_netlink;
@@ -64,12 +65,14 @@ pub mod rows;
 mod segments;
 mod service_addresses;
 mod services;
+mod shares;
 mod sock_diag;
 mod socket_scope;
 mod socket_sweep;
 mod stale_peers;
 mod stale_sockets;
 mod status;
+mod substitutes;
 mod sys;
 pub mod tables;
 pub mod trace;
@@ -78,10 +81,10 @@ pub mod trial;
 mod turns;
 mod uplinks;
 
+pub use cleaner::ConntrackCleanup;
 pub use config::{
     Config, Forwarding, Ipv4Cidr, Ipv6Cidr, LbMode, TcMode, Tunnel, TunnelSenders, Uplink, Uplinks, XdpMode,
 };
-pub use conntrack_cleaner::ConntrackCleanup;
 pub use dataplane::{Dataplane, counters_from_pins, remove_all, status_from_pins, uplinks_from_pins};
 pub use drain::Drain;
 pub use error::{Error, Result};
@@ -98,7 +101,8 @@ pub use report::{
     ProgramStatus, Shortage, Status, SyncReport,
 };
 pub use segments::{Observation, Segments};
-pub use skep_abi::{DropReason, LAYOUT, Traffic};
+pub use shares::{Excess, Lack, OwnerName};
+pub use skep_abi::{DropReason, LAYOUT, Shared, Traffic};
 pub use socket_scope::SocketScope;
 pub use stale_sockets::SocketCleanup;
 pub use turns::Turns;

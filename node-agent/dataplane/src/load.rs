@@ -19,7 +19,8 @@ use crate::handover::OlderLayouts;
 use crate::maps::Maps;
 use crate::pins::{AttachPoint, Direction, HOOKS, Hook, MAPS, Pins, file, open_pin, replace_pin, unpin};
 use crate::report::OpenReport;
-use crate::{edges, kernel_config, map_scale, net, pod_hooks, programs, segments, uplinks};
+use crate::shares::Accounts;
+use crate::{edges, kernel_config, map_scale, net, pod_hooks, programs, replaced_maps, segments, uplinks};
 
 /// The eBPF object. Its file stays open, so that the same programs can be loaded again after a package has replaced the file.
 #[derive(Debug)]
@@ -64,11 +65,12 @@ pub(crate) fn open(pins: &Pins, config: &Config, object: &mut Object) -> Result<
         report.programs_adopted = HOOKS.len();
     } else {
         load(pins, &object, sizes)?;
-        remove_unknown_pins(pins)?;
         report.programs_loaded = HOOKS.len();
     }
     let mut maps = Maps::open(pins)?;
     edges::prepare(pins)?;
+    Accounts::open(pins)?.prepare()?;
+    replaced_maps::convert(pins)?;
     if let Some(handover) = &mut handover {
         handover.fill(pins)?;
     }
@@ -99,6 +101,8 @@ pub(crate) fn open(pins: &Pins, config: &Config, object: &mut Object) -> Result<
         handover.copy_last_entries(pins)?;
     }
     if !current {
+        replaced_maps::convert(pins)?;
+        remove_unknown_pins(pins)?;
         mark_complete(&mut maps, digest)?;
     }
     if let Some(handover) = handover {

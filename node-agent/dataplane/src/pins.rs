@@ -25,10 +25,12 @@ pub(crate) const MAPS: &[&str] = &[
     "UPLINKS",
     "TUNNEL",
     "RANGES",
-    "AFFINITY",
-    "UDP_REVERSE",
-    "UDP_STICKY",
-    "TCP_PEERS",
+    "SUBSTITUTES",
+    "USAGE",
+    "ALLOWANCES",
+    "AFFINITIES",
+    "SOCKETS",
+    "FLOWS",
     "CONNTRACK",
     "FRAGMENTS",
     "HELD_FRAGMENTS",
@@ -130,6 +132,8 @@ const HTTP_LINK: &str = "http_";
 
 /// The programs that are always loaded.
 pub(crate) const HOOKS: &[Hook] = &[
+    // The first one removes what the next ones store.
+    cgroup("skep_release", bpf_attach_type::BPF_CGROUP_INET_SOCK_RELEASE, "release"),
     cgroup("skep_connect4", bpf_attach_type::BPF_CGROUP_INET4_CONNECT, "connect4"),
     cgroup("skep_connect6", bpf_attach_type::BPF_CGROUP_INET6_CONNECT, "connect6"),
     cgroup("skep_sendmsg4", bpf_attach_type::BPF_CGROUP_UDP4_SENDMSG, "sendmsg4"),

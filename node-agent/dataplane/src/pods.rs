@@ -174,7 +174,7 @@ fn bytes<const N: usize>(what: &str, text: &str) -> Result<[u8; N]> {
     Ok(out)
 }
 
-fn text(bytes: &[u8]) -> String {
+pub(crate) fn text(bytes: &[u8]) -> String {
     let end = bytes.iter().position(|b| *b == 0).unwrap_or(bytes.len());
     String::from_utf8_lossy(&bytes[..end]).into_owned()
 }

@@ -4,7 +4,9 @@ use std::os::fd::{AsFd as _, OwnedFd};
 use std::thread;
 
 use aya::Ebpf;
-use aya::programs::{CgroupSkb, CgroupSockAddr, Program, ProgramError, SchedClassifier, SockOps, Xdp};
+use aya::programs::{
+    CgroupSkb, CgroupSock, CgroupSockAddr, Program, ProgramError, SchedClassifier, SockOps, Xdp,
+};
 use parking_lot::Mutex;
 
 use crate::error::{Error, Result};
@@ -77,6 +79,11 @@ fn load(program: &mut Program, hook: &Hook) -> Result<OwnedFd> {
             p.load().map_err(explain)?;
             p.fd().map_err(|e| refused(hook, e.to_string()))?.as_fd().try_clone_to_owned()
         }
+        (AttachPoint::Cgroup(_), Program::CgroupSock(p)) => {
+            let p: &mut CgroupSock = p;
+            p.load().map_err(explain)?;
+            p.fd().map_err(|e| refused(hook, e.to_string()))?.as_fd().try_clone_to_owned()
+        }
         (AttachPoint::Cgroup(_), Program::SockOps(p)) => {
             let p: &mut SockOps = p;
             p.load().map_err(explain)?;
@@ -106,7 +113,7 @@ fn load(program: &mut Program, hook: &Hook) -> Result<OwnedFd> {
 }
 
 /// The sizes that new LRU maps get on this machine, by their names.
-pub(crate) fn lru_sizes() -> Result<[(&'static str, u32); 5]> {
+pub(crate) fn lru_sizes() -> Result<[(&'static str, u32); 2]> {
     let online = aya::util::online_cpus().map_err(|(path, source)| Error::File {
         action: "cannot read",
         path: path.into(),

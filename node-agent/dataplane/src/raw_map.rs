@@ -7,6 +7,8 @@ use aya_obj::generated::bpf_map_type::{
     BPF_MAP_TYPE_PERCPU_ARRAY, BPF_MAP_TYPE_PERCPU_HASH,
 };
 
+use skep_abi::{Plain, bytes_of};
+
 use crate::error::{Error, Result};
 use crate::pins::syscall;
 use crate::sys::MapDef;
@@ -162,4 +164,27 @@ impl RawMap {
         }
         Ok(())
     }
+}
+
+/// The value of a key in a map of this name.
+pub(crate) fn get<K: Plain, V: Plain>(map: BorrowedFd<'_>, name: &str, key: &K) -> Result<Option<V>> {
+    let found =
+        sys::lookup(map, bytes_of(key), size_of::<V>()).map_err(syscall("BPF_MAP_LOOKUP_ELEM", name))?;
+    Ok(found.map(|bytes| batch::read(&bytes)))
+}
+
+/// Removes an entry; false if it is missing.
+pub(crate) fn remove<K: Plain>(map: BorrowedFd<'_>, name: &str, key: &K) -> Result<bool> {
+    sys::delete(map, bytes_of(key)).map_err(syscall("BPF_MAP_DELETE_ELEM", name))
+}
+
+/// Removes an entry that was read some time ago, unless programs have used or replaced it since.
+pub(crate) fn remove_unchanged<K: Plain, V: Plain>(
+    map: BorrowedFd<'_>,
+    name: &str,
+    key: &K,
+    value: &V,
+) -> Result<bool> {
+    let is_same = get::<K, V>(map, name, key)?.is_some_and(|fresh| bytes_of(&fresh) == bytes_of(value));
+    Ok(is_same && remove(map, name, key)?)
 }

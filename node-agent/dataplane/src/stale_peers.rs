@@ -10,7 +10,7 @@
 use std::collections::{HashMap, HashSet};
 
 use skep_abi::socket::frontend_flags;
-use skep_abi::{Addr, Frontend, SocketKey, proto};
+use skep_abi::{Addr, Frontend, SocketPeer, proto};
 
 use crate::model::{Endpoint, Protocol};
 
@@ -35,8 +35,9 @@ pub(crate) struct Peer {
 
 impl Peer {
     /// The peer that a socket hook recorded.
-    pub(crate) const fn of(protocol: u8, key: &SocketKey) -> Self {
-        Self { protocol, cookie: key.cookie, addr: key.addr, port: key.port }
+    pub(crate) const fn of(cookie: u64, peer: &SocketPeer) -> Self {
+        let protocol = if peer.frontend.flags & frontend_flags::UDP == 0 { proto::TCP } else { proto::UDP };
+        Self { protocol, cookie, addr: peer.addr, port: peer.port }
     }
 
     /// The same peer as the kernel lists it: the front end, if the socket's packets are translated.
@@ -134,11 +135,11 @@ mod tests {
     }
 
     fn peer(protocol: u8, last: u8) -> Peer {
-        Peer::of(protocol, &SocketKey::new(7, addr(last), 53))
+        Peer { protocol, cookie: 7, addr: addr(last), port: 53 }
     }
 
     fn frontend_of(service: u32) -> Frontend {
-        Frontend::new(addr(200), 80, service)
+        Frontend { addr: addr(200), port: 80, flags: 0, service }
     }
 
     fn live(protocol: u8, kept: &[u8]) -> Live {

@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use skep_abi::{Addr, Frontend, SocketKey, TcpPeer, proto};
+use skep_abi::{Addr, SocketKey, SocketPeer, proto};
 
 use crate::error::Result;
 use crate::lost_endpoints::LostEndpoints;
@@ -71,6 +71,11 @@ impl StaleSockets {
     /// Makes the next run read the exclusions.
     pub(crate) fn exclusions_changed(&self) {
         self.has_other_exclusions.store(true, Ordering::SeqCst);
+    }
+
+    /// Whether a range is excluded, or that has changed since the last run.
+    pub(crate) fn may_have_exclusions(&self) -> bool {
+        self.has_other_exclusions.load(Ordering::SeqCst) || self.state.lock().has_exclusions
     }
 
     /// Whether the kernel supports aborting sockets; `None` before the first run.
@@ -169,20 +174,12 @@ impl State {
     /// Finds the stale and the avoided peers among those that the socket hooks recorded.
     fn find_peers(&mut self, pins: &Pins, endpoints: &LiveEndpoints, sweep: &mut Sweep) -> Result<()> {
         let (mut stale, mut udp) = (HashMap::new(), HashMap::new());
-        let mut check = |protocol, key: &SocketKey, frontend: &Frontend| {
-            let peer = Peer::of(protocol, key);
+        batch::for_each::<SocketKey, SocketPeer>(pins, "SOCKETS", |key, found| {
+            let (peer, frontend) = (Peer::of(key.cookie, found), &found.frontend);
             if is_stale(&peer, frontend, endpoints) {
                 stale.insert(peer.as_listed(frontend), *frontend);
-            } else if protocol == proto::UDP && self.has_exclusions {
+            } else if peer.protocol == proto::UDP && self.has_exclusions {
                 udp.insert(peer, *frontend);
-            }
-        };
-        batch::for_each::<SocketKey, Frontend>(pins, "UDP_REVERSE", |key, frontend| {
-            check(proto::UDP, key, frontend)
-        })?;
-        batch::for_each::<u32, TcpPeer>(pins, "TCP_PEERS", |_, entry| {
-            if entry.peer.cookie != 0 {
-                check(proto::TCP, &entry.peer, &entry.frontend);
             }
         })?;
         let services: HashSet<u32> = udp.values().map(|frontend| frontend.service).collect();

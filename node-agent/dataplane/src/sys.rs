@@ -393,10 +393,10 @@ pub(crate) fn update(map: BorrowedFd<'_>, key: &[u8], value: &[u8], flags: u64) 
     bpf(bpf_cmd::BPF_MAP_UPDATE_ELEM, &mut attr).map(drop)
 }
 
-/// Removes an entry; a missing one is no error.
-pub(crate) fn delete(map: BorrowedFd<'_>, key: &[u8]) -> io::Result<()> {
+/// Removes an entry; false if it is missing.
+pub(crate) fn delete(map: BorrowedFd<'_>, key: &[u8]) -> io::Result<bool> {
     let mut attr = element(map, Some(key), 0, 0);
-    absent(bpf(bpf_cmd::BPF_MAP_DELETE_ELEM, &mut attr)).map(drop)
+    absent(bpf(bpf_cmd::BPF_MAP_DELETE_ELEM, &mut attr)).map(|found| found.is_some())
 }
 
 /// Waits until all programs that are running now have ended: `MEMBARRIER_CMD_GLOBAL` waits for an RCU grace period,

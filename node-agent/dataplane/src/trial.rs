@@ -167,6 +167,9 @@ impl Trial {
                 Some(Program::CgroupSockAddr(program)) => {
                     program.attach(&dir, CgroupAttachMode::Single).map(drop)
                 }
+                Some(Program::CgroupSock(program)) => {
+                    program.attach(&dir, CgroupAttachMode::Single).map(drop)
+                }
                 Some(Program::SockOps(program)) => program.attach(&dir, CgroupAttachMode::Single).map(drop),
                 _ => continue,
             };

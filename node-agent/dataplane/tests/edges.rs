@@ -260,10 +260,12 @@ fn connections_are_open_when_the_client_has_acknowledged() {
     both(|sandbox, p| {
         let node = Node::new(sandbox);
         sync(&node, p, p.pod_b);
+        let positions = state::CLIENT_POSITION | state::SERVER_POSITION;
         let state_of = |kind: CtKind| {
             let table = connections(sandbox);
             let mut entries = table.iter().map(Result::unwrap);
             entries.find_map(|(key, entry)| (key.0.kind == kind as u8).then_some(entry.0.state)).unwrap()
+                & !positions
         };
         let (uplink, ip) = (node.uplink, Ip::new);
         for (kind, there, back, request) in [

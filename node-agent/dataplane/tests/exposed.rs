@@ -187,7 +187,7 @@ fn connections_through_the_tunnel_get_snat_to_its_address() {
         let config = Config { uplinks: wire::uplinks("uplink"), ..sandbox.config() };
         wire::address(ifindex, own[0], 32);
         let again = Dataplane::open(config).unwrap();
-        assert_eq!((again.opened().links_adopted, again.opened().links_created), (13, 0));
+        assert_eq!((again.opened().links_adopted, again.opened().links_created), (14, 0));
         let datagram_to_pod = Packet::udp(Ip::new(p.outside, p.elsewhere), 50_001, 8080, true);
         assert_eq!(through("skep_to_tunnel", &datagram_to_pod).src(), end);
         again.sync_tunnel(&Tunnel::default()).unwrap();

@@ -76,14 +76,8 @@ fn flood(sandbox: &Sandbox, size: usize) {
     assert_eq!(node.dataplane.remove_expired_connections().unwrap().removed, 0, "there is room");
     fill(&mut table, forged, usize::MAX);
     assert_eq!(table.keys().count(), size);
-    assert_eq!(node.dataplane.look_at_connections().unwrap(), None);
-    // As after a slow pass: the first buckets are full again, and the last ones, like the whole table, are not.
-    let later: Vec<Key> = table.keys().skip(size / 2).map(Result::unwrap).collect();
-    let thinned = later.iter().filter(|key| key.0.kind == CtKind::Direct as u8 && key.0.sport % 3 != 0);
-    thinned.for_each(|key| table.remove(key).unwrap());
-    assert_eq!(node.dataplane.look_at_connections().unwrap(), None);
-    // More calls than a pass through the table needs.
-    for _ in 0..40 {
+    // More calls than two passes need: the first one counts the entries, which no program has added.
+    for _ in 0..80 {
         node.dataplane.remove_expired_connections().unwrap();
     }
     assert_eq!(table.keys().count(), 2);
@@ -104,7 +98,7 @@ fn lru_maps_have_room_beside_the_free_entries_of_all_processors() {
                 assert!(map.max_entries() >= processors * 128 * 4, "{}", at.display());
             }
         }
-        assert_eq!(found, 5);
+        assert_eq!(found, 2);
     });
 }
 

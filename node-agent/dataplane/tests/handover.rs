@@ -6,7 +6,7 @@
 
 use crate::common;
 
-use aya::maps::{Array, HashMap, Map, MapData};
+use aya::maps::{HashMap, Map, MapData};
 use aya_obj::generated::{bpf_cmd, bpf_map_type};
 use common::connected::{Connected, config, links, open, pins, view};
 use common::{Netns, Sandbox, sandboxed, wire};
@@ -20,7 +20,8 @@ use skep_dataplane::{Config, Dataplane, Error, Uplinks};
 const OLDER: u32 = skep_abi::LAYOUT - 1;
 
 /// The maps that the made-up layout before this one lacks.
-const LATER_MAPS: [&str; 25] = [
+const LATER_MAPS: [&str; 26] = [
+    "SUBSTITUTES",
     "HELD_FRAGMENTS",
     "LOCAL_BACKENDS",
     "UPLINKS",
@@ -48,24 +49,23 @@ const LATER_MAPS: [&str; 25] = [
     "HTTP_OMITTED",
 ];
 
-/// Changes the pins to a made-up layout before this one, which has the peers of TCP sockets in a hash map.
+/// Changes the pins to a made-up layout before this one, which has the peers of sockets in a smaller map.
 fn downgrade_pins(sandbox: &Sandbox) {
     let old = pins(sandbox, OLDER);
     std::fs::rename(pins(sandbox, skep_abi::LAYOUT), &old).unwrap();
     for name in LATER_MAPS {
         std::fs::remove_file(old.join("maps").join(name)).unwrap();
     }
-    let at = old.join("maps/TCP_PEERS");
-    let peers: Array<_, [u8; 56]> = Map::Array(MapData::from_pin(&at).unwrap()).try_into().unwrap();
+    let at = old.join("maps/SOCKETS");
+    let peers: HashMap<_, [u8; 16], [u8; 48]> =
+        Map::HashMap(MapData::from_pin(&at).unwrap()).try_into().unwrap();
     let kind = bpf_map_type::BPF_MAP_TYPE_LRU_HASH as u32;
-    let shape = aya_obj::Map::new_from_params(kind, 4, 56, 8_192, 0);
-    let table = MapData::create(shape, "TCP_PEERS", None).unwrap();
+    let shape = aya_obj::Map::new_from_params(kind, 16, 48, 8_192, 0);
+    let table = MapData::create(shape, "SOCKETS", None).unwrap();
     std::fs::remove_file(&at).unwrap();
     table.pin(&at).unwrap();
-    let mut table: HashMap<_, u32, [u8; 56]> = Map::LruHashMap(table).try_into().unwrap();
-    for (index, peer) in (0..).zip(peers.iter().map(Result::unwrap)).filter(|(_, peer)| peer[..8] != [0; 8]) {
-        table.insert(index, peer, 0).unwrap();
-    }
+    let mut table: HashMap<_, [u8; 16], [u8; 48]> = Map::LruHashMap(table).try_into().unwrap();
+    peers.iter().map(Result::unwrap).for_each(|(key, peer)| table.insert(key, peer, 0).unwrap());
 }
 
 #[test]
@@ -75,7 +75,7 @@ fn connections_survive_a_layout_change() {
         connected.assert_works();
         downgrade_pins(sandbox);
         let before = links(sandbox, OLDER);
-        assert_eq!(before.len(), 9 + 2 + 4);
+        assert_eq!(before.len(), 10 + 2 + 4);
         connected.assert_works();
 
         let dataplane = open(sandbox);

@@ -10,10 +10,9 @@ use std::os::fd::OwnedFd;
 use std::process::{Child, Command};
 use std::sync::Arc;
 
-use aya::maps::{Array, Map, MapData};
 use common::world::{NODE_PORT, Node, Plan, WAIT, both, far_pod, node, service};
 use common::{Netns, Sandbox, wire};
-use skep_abi::{Remote, TcpPeer, limits};
+use skep_abi::Remote;
 use skep_dataplane::{Network, Protocol, ServiceSpec, SocketCleanup, SocketScope, TcMode};
 
 /// A node whose external machine is another node with a pod. Only the first pod has the socket hooks; the second one is in a mesh.
@@ -106,13 +105,6 @@ impl Connection {
     }
 }
 
-/// Overwrites the recorded peers, as later connections do.
-fn overwrite_peers(sandbox: &Sandbox) {
-    let map = Map::Array(MapData::from_pin(sandbox.map("TCP_PEERS")).unwrap());
-    let mut peers: Array<_, [u8; size_of::<TcpPeer>()]> = map.try_into().unwrap();
-    (0..limits::TCP_PEERS).for_each(|index| peers.set(index, [0; size_of::<TcpPeer>()], 0).unwrap());
-}
-
 #[test]
 fn idle_connections_are_aborted_when_their_endpoint_is_both_withdrawn_and_excluded() {
     both(|sandbox, p| {
@@ -132,7 +124,8 @@ fn idle_connections_are_aborted_when_their_endpoint_is_both_withdrawn_and_exclud
                 let open = |to| clients.map(|from| Connection::open(from, to, &listeners[0]));
                 let connections = [(p.vip, 80), (lost, 8080)].map(open);
                 let others = clients.map(|from| Connection::open(from, (lost, 22), &listeners[1]));
-                overwrite_peers(sandbox);
+                // As for a pod beyond its share.
+                common::pool::empty(&sandbox.map("SOCKETS"));
                 let step = |excludes| match excludes {
                     true => exclude(&node, lost, true),
                     false => serve(&node, p, Protocol::Tcp, [&[], unready], false),

@@ -15,7 +15,8 @@ use common::node::{V4, pod};
 use common::{Netns, sandboxed, wire};
 use skep_dataplane::{Dataplane, Endpoint, PortSpec, Protocol, ServiceSpec, ServiceView, SocketScope};
 
-const VIP: (Ipv4Addr, u16) = (Ipv4Addr::new(10, 96, 0, 10), 80);
+/// With the port at which the hooks translate UDP of pods, too.
+const VIP: (Ipv4Addr, u16) = (Ipv4Addr::new(10, 96, 0, 10), 53);
 const BACKEND: (Ipv4Addr, u16) = (Ipv4Addr::new(127, 0, 0, 2), 8080);
 const TIMEOUT: Option<Duration> = Some(Duration::from_secs(10));
 

@@ -335,7 +335,7 @@ fn pod_attachments_are_adopted_and_removed() {
         let config = Config { uplinks: wire::uplinks("uplink"), ..sandbox.config() };
         let dataplane = Dataplane::open(config).unwrap();
         let opened = dataplane.opened();
-        assert_eq!((opened.links_adopted, opened.links_created), (11, 0));
+        assert_eq!((opened.links_adopted, opened.links_created), (12, 0));
         let listed = dataplane.list_attached().unwrap();
         assert_eq!(
             listed.iter().map(|p| (p.pod.ifindex, p.attached)).collect::<Vec<_>>(),

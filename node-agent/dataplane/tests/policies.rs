@@ -103,7 +103,7 @@ fn replies_pass_and_new_connections_with_the_same_ports_do_not() {
 }
 
 #[test]
-fn only_the_client_restores_the_record_of_a_connection_without_a_socket() {
+fn no_packet_restores_the_record_of_a_connection_that_nothing_else_shows() {
     both(|sandbox, p| {
         let node = Node::new(sandbox);
         let policies = Policies::of(&node.dataplane)
@@ -123,7 +123,7 @@ fn only_the_client_restores_the_record_of_a_connection_without_a_socket() {
             assert_eq!(replies(), [false; 2], "anybody can send these");
             assert!(sent(sandbox, node.a, &tcp(p.pod_a, p.outside, CLIENT, 443, ACK)));
             assert!(received(sandbox, node.b, &tcp(p.outside, p.pod_b, CLIENT, 80, ACK)));
-            assert_eq!(replies(), [true; 2]);
+            assert_eq!(replies(), [false; 2], "a server can send such packets, too");
         }
     });
 }

@@ -18,6 +18,7 @@ use aya::programs::links::{FdLink, PinnedLink};
 use aya::programs::{Program, ProgramInfo};
 use aya_obj::generated::{bpf_cmd, bpf_map_type};
 use common::connected::{Connected, links, open, pins, view};
+use common::policies::entries;
 use common::{Sandbox, sandboxed, wire};
 
 /// The eBPF object of version 0.4.0, without debug information.
@@ -71,8 +72,8 @@ const MAPS: [&str; 43] = [
     "HTTP_MESSAGES",
     "HTTP_OMITTED",
 ];
-/// The one that today's programs lack.
-const REMOVED_MAP: &str = "HTTP_MESSAGES";
+/// Those that today's programs lack.
+const REMOVED_MAPS: [&str; 5] = ["HTTP_MESSAGES", "AFFINITY", "UDP_REVERSE", "UDP_STICKY", "TCP_PEERS"];
 
 fn bpf<T>(command: bpf_cmd, attributes: &T) -> i32 {
     // SAFETY: the attributes are a live prefix of `union bpf_attr` for this command.
@@ -94,7 +95,7 @@ fn replace_program(link: &Path, program: &impl std::os::fd::AsFd) {
 }
 
 /// Does what an agent of version 0.4.0 does with these pins at its start: loads its programs with the pinned maps,
-/// replaces the programs of all links, and removes the index from the names of the main uplink's links.
+/// replaces the programs of its links, removes unknown pins, and removes the index from the names of the main uplink's links.
 fn start_released_agent(sandbox: &Sandbox) {
     let pins = pins(sandbox, LAYOUT);
     let known = aya_obj::Object::parse(OBJECT).unwrap();
@@ -103,18 +104,18 @@ fn start_released_agent(sandbox: &Sandbox) {
     for name in MAPS {
         loader.map_pin_path(name, sandbox.map(name));
     }
-    for name in MAPS.into_iter().filter(|name| *name != REMOVED_MAP) {
+    for name in MAPS.into_iter().filter(|name| !REMOVED_MAPS.contains(name)) {
         let (found, known) = (MapInfo::from_pin(sandbox.map(name)).unwrap(), &known.maps[name]);
         assert_eq!(
             (found.key_size(), found.value_size(), found.map_flags()),
             (known.key_size(), known.value_size(), known.map_flags()),
             "{name} has the entries that version 0.4.0 knows"
         );
-        // That version accepts larger maps: the conntrack table, and the LRU maps of machines with many processors.
-        let may_be_larger =
+        // That version accepts any size of the conntrack table and of LRU maps.
+        let has_any_size =
             name == "CONNTRACK" || known.map_type() == bpf_map_type::BPF_MAP_TYPE_LRU_HASH as u32;
         let sizes = (found.max_entries(), known.max_entries());
-        assert!(sizes.0 == sizes.1 || may_be_larger && sizes.0 > sizes.1, "{name}: {sizes:?}");
+        assert!(sizes.0 == sizes.1 || has_any_size, "{name}: {sizes:?}");
         assert_eq!(found.map_type().unwrap() as u32, known.map_type(), "{name}");
     }
     let mut object = loader.load(OBJECT).unwrap();
@@ -141,7 +142,13 @@ fn start_released_agent(sandbox: &Sandbox) {
             replace_program(&link(&name), program.fd().unwrap());
         }
     }
-    assert_eq!(unchanged, [""; 0], "version 0.4.0 has a program for each link");
+    assert_eq!(unchanged, ["cgroup_release"], "version 0.4.0 has a program for each other link");
+    for entry in fs::read_dir(sandbox.map("")).unwrap().map(Result::unwrap) {
+        if !MAPS.iter().any(|name| entry.file_name() == *name) {
+            fs::remove_file(entry.path()).unwrap();
+        }
+    }
+    fs::remove_file(sandbox.program("skep_release")).unwrap();
     for direction in ["ingress", "egress"] {
         let numbered = format!("uplink_{}_{direction}", wire::index("uplink"));
         fs::rename(link(&numbered), link(&format!("uplink_{direction}"))).unwrap();
@@ -169,19 +176,25 @@ fn upgrade_from_and_downgrade_to_version_0_4_0_keep_connections_and_services() {
         let before = links(sandbox, LAYOUT);
         for _ in 0..2 {
             start_released_agent(sandbox);
-            assert!(sandbox.map(REMOVED_MAP).exists());
+            assert!(REMOVED_MAPS.iter().all(|name| sandbox.map(name).exists()));
+            connected.reopen_sockets();
             connected.assert_works();
 
             let dataplane = open(sandbox);
             let opened = dataplane.opened();
-            assert_eq!((opened.maps_created, opened.links_created), (0, 0), "{opened:?}");
+            assert_eq!((opened.maps_created, opened.links_created), (6, 0), "{opened:?}");
             assert_ne!(opened.programs_loaded, 0, "{opened:?}");
             assert_eq!(dataplane.sync_services(&view()).unwrap().writes, 0, "Services were kept");
             assert!(dataplane.list_attached().unwrap().iter().all(|pod| pod.attached));
+            // The node's two open sockets, and the two that `assert_works` has closed.
+            assert_eq!(entries(&dataplane, "SOCKETS"), 4);
+            dataplane.remove_closed_sockets().unwrap();
+            assert_eq!(entries(&dataplane, "SOCKETS"), 2);
+            assert_ne!(entries(&dataplane, "AFFINITIES"), 0);
             drop(dataplane);
             connected.assert_works();
             assert_eq!(links(sandbox, LAYOUT), before, "only their programs were replaced");
-            assert!(!sandbox.map(REMOVED_MAP).exists());
+            assert!(!REMOVED_MAPS.iter().any(|name| sandbox.map(name).exists()));
         }
     });
 }

@@ -186,14 +186,13 @@ fn unconnected_udp_socket_changes_from_a_removed_backend() {
 
 /// A socket that is connected to this backend through the Service.
 fn connected_to(server: SocketAddr) -> UdpSocket {
-    let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
-    loop {
+    let connected = |_| {
+        let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
         socket.connect(vip()).unwrap();
         socket.send(b"?").unwrap();
-        if receive(&socket).0 == server.to_string() {
-            return socket;
-        }
-    }
+        (receive(&socket).0 == server.to_string()).then_some(socket)
+    };
+    (0..1000).find_map(connected).unwrap()
 }
 
 fn assert_aborted(socket: &UdpSocket) {
@@ -518,7 +517,7 @@ fn new_agent_adopts_pins() {
         assert_eq!((first.opened().maps_adopted, first.opened().programs_adopted), (0, 0));
         let programs = first.opened().programs_loaded;
         let links = first.opened().links_created;
-        assert_eq!((programs, links), (16, 9));
+        assert_eq!((programs, links), (17, 10));
         first.sync_services(&desired).unwrap();
         assert!(matches!(Dataplane::open(sandbox.config()), Err(skep_dataplane::Error::Locked { .. })));
         let before = first.status().unwrap();

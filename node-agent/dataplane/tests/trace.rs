@@ -15,7 +15,7 @@ use common::{object, sandboxed};
 use skep_abi::Remote;
 use skep_abi::proto::TCP;
 use skep_dataplane::trace::{
-    Avoidance, Choice, Client, Direction, DryRun, FirstPacket, LiveMaps, PodConnection, Ruling, TestVerdict,
+    Choice, Client, Direction, DryRun, FirstPacket, LiveMaps, PodConnection, Ruling, TestVerdict,
     planned_backends,
 };
 use skep_dataplane::{DropReason, Network, Protocol, ServiceSpec};
@@ -86,7 +86,7 @@ fn test_packets_leave_nothing_behind() {
         // Counts and tables that are not empty.
         run(sandbox, "skep_from_pod", node.b, &Packet::tcp(Ip::new(p.pod_b, p.vip), 40_000, 80, 0x02));
         let state = || {
-            let tables = ["CONNTRACK", "POLICY_FLOWS", "AFFINITY", "DROPS"];
+            let tables = ["CONNTRACK", "FLOWS", "POLICY_FLOWS", "AFFINITIES", "USAGE", "DROPS"];
             (node.dataplane.counters().unwrap(), tables.map(|name| entries(&node.dataplane, name)))
         };
         let before = state();
@@ -167,9 +167,9 @@ fn predictions_with_excluded_backends_are_what_the_programs_do() {
                 exclude(&node, &pods, mask);
                 let found = maps.translation(&client, &packet).unwrap().unwrap();
                 assert_eq!(found.excluded.len() as u32, mask.count_ones());
-                let is_possible = |to: IpAddr| {
-                    found.avoidance == Avoidance::Partial || found.candidates().any(|one| one.ip() == to)
-                };
+                node.dataplane.exclusions_changed();
+                node.dataplane.abort_stale_sockets().unwrap();
+                let is_possible = |to: IpAddr| found.candidates().any(|one| one.ip() == to);
                 port += 1;
                 let syn = Packet::tcp(Ip::new(p.pod_a, p.vip), port, 80, 0x02);
                 let to = run(sandbox, "skep_from_pod", node.a, &syn).1.dst();
@@ -189,7 +189,7 @@ fn predictions_with_excluded_backends_are_what_the_programs_do() {
                 seen.insert(format!("{:?}", found.avoidance));
             }
         }
-        assert_eq!(Vec::from_iter(seen), ["Complete", "Disabled", "Impossible", "Partial"]);
+        assert_eq!(Vec::from_iter(seen), ["Complete", "Disabled", "Impossible"]);
     });
 }
 

@@ -92,7 +92,6 @@ fn excluded_backends(target: &Target<'_>, translation: &Translation) -> String {
     let backends = listed(translation.excluded.iter().map(with_node));
     let effect = match translation.avoidance {
         Avoidance::Complete => "",
-        Avoidance::Partial => ", but so many that some connections still go there",
         Avoidance::Impossible => ", but used since there is no other backend",
         Avoidance::Disabled => ", but used because of the annotation skep.dev/unreachable-nodes",
     };
@@ -234,8 +233,6 @@ mod tests {
                 other,
                 "its only reachable backend; excluded",
             ),
-            (Avoidance::Partial, Choice::Random, TraceOutcome::Unknown, other, "some connections"),
-            (Avoidance::Partial, Choice::Hash(other), TraceOutcome::Pass, other, "some connections"),
             (Avoidance::Impossible, Choice::Affinity(lost), TraceOutcome::Unknown, lost, "no other backend"),
             (Avoidance::Disabled, Choice::Random, TraceOutcome::Unknown, lost, "annotation"),
         ] {

@@ -12,7 +12,7 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use nix::fcntl::Flock;
 use parking_lot::Mutex;
@@ -21,7 +21,6 @@ use skep_abi::config::flags;
 use crate::config::Forwarding;
 use crate::config::{Config, TcMode, Tunnel, TunnelSenders, Uplink, Uplinks};
 use crate::connected::{self, PodNamespaces};
-use crate::conntrack_cleaner::ConntrackCleaner;
 use crate::error::Result;
 use crate::local_backends::LocalBackends;
 use crate::map_counts::MapCounts;
@@ -35,6 +34,7 @@ use crate::pool_addresses::PoolAddresses;
 use crate::report::{AttachedPod, Counters, OpenReport, PodAttachment, PolicyReport, Status, SyncReport};
 use crate::service_addresses::NewAddresses;
 use crate::services::Services;
+use crate::shares::Cleaners;
 use crate::socket_scope::{self, SocketScope};
 use crate::stale_sockets::StaleSockets;
 use crate::tables::Write;
@@ -49,7 +49,9 @@ pub struct Dataplane {
     opened: OpenReport,
     pins: Pins,
     inner: Mutex<Inner>,
-    conntrack: Mutex<ConntrackCleaner>,
+    cleaners: Mutex<Cleaners>,
+    /// When the converted peers of closed sockets are to be removed; none if that is done.
+    converted_due: Mutex<Option<Instant>>,
     stale_sockets: StaleSockets,
     counted_sockets: Mutex<CountedSockets>,
     map_counts: Mutex<MapCounts>,
@@ -113,13 +115,13 @@ impl Dataplane {
             uplinks,
             growth,
         });
-        let conntrack = Mutex::new(ConntrackCleaner::default());
         Ok(Self {
             config,
             opened,
             pins,
             inner,
-            conntrack,
+            cleaners: Mutex::default(),
+            converted_due: Mutex::new(Some(Instant::now() + connections::NAMESPACES_KNOWN)),
             stale_sockets: StaleSockets::default(),
             counted_sockets: Mutex::default(),
             map_counts: Mutex::default(),

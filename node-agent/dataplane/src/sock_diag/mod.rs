@@ -32,6 +32,8 @@ const ID: usize = 48;
 /// timer and retransmissions).
 const ID_IN_REQUEST: usize = 8;
 const ID_IN_ANSWER: usize = 4;
+/// Offset of the requested states in a request.
+const STATES: usize = HEADER + 4;
 /// Offset of the inode in an answer: the fifth word after the ID.
 const INODE: usize = ID_IN_ANSWER + ID + 16;
 
@@ -196,6 +198,18 @@ impl SockDiag {
         let mut found = self.request(&request(SOCK_DIAG_BY_FAMILY, NLM_F_DUMP, AF_INET, protocol, &id))?;
         found.extend(self.request(&request(SOCK_DIAG_BY_FAMILY, NLM_F_DUMP, AF_INET6, protocol, &id))?);
         Ok(found)
+    }
+
+    /// The cookies of all sockets of a protocol that have a port, except listeners.
+    pub(crate) fn cookies(&self, protocol: u8) -> io::Result<Vec<u64>> {
+        const LISTEN: u32 = 1 << 10;
+        let mut cookies = Vec::new();
+        for family in [AF_INET, AF_INET6] {
+            let mut request = request(SOCK_DIAG_BY_FAMILY, NLM_F_DUMP, family, protocol, &[0; ID]);
+            request[STATES..STATES + 4].copy_from_slice(&(0xfff & !LISTEN).to_ne_bytes());
+            cookies.extend(self.request(&request)?.iter().map(SocketInfo::cookie));
+        }
+        Ok(cookies)
     }
 
     /// Aborts a socket; false if it does not exist any more.

@@ -9,16 +9,15 @@ use skep_abi::stream::{payload, tcp_state};
 
 use super::{
     AF_INET, AF_INET6, Ends, HEADER, ID, ID_IN_ANSWER, ID_IN_REQUEST, NLM_F_DUMP, NLMSG_DONE, NLMSG_ERROR,
-    SOCK_DIAG_BY_FAMILY, SockDiag, SocketInfo, error_number, next_message,
+    SOCK_DIAG_BY_FAMILY, STATES, SockDiag, SocketInfo, error_number, next_message,
 };
 
 /// The attribute of an answer that has `struct tcp_info`. A request asks for it with the bit of the number before.
 const INFO: u16 = 2;
 /// Offset of the attributes in an answer: after the ID come five words.
 const ATTRIBUTES: usize = ID_IN_ANSWER + ID + 20;
-/// Offsets of the requested attributes and states in a request.
+/// Offset of the requested attributes in a request.
 const EXTENSIONS: usize = HEADER + 2;
-const STATES: usize = HEADER + 4;
 
 /// States (`net/tcp_states.h`) in which `skep_stream` has not counted the end of a connection yet: established and
 /// the later ones of [`tcp_state`].

@@ -27,8 +27,11 @@ use crate::raw_map::RawMap;
 use crate::{load, programs};
 
 /// The maps that the programs write to.
-const OWN_MAPS: [&str; 12] = [
-    "AFFINITY",
+const OWN_MAPS: [&str; 15] = [
+    "AFFINITIES",
+    "FLOWS",
+    "USAGE",
+    "ALLOWANCES",
     "CONNTRACK",
     "FRAGMENTS",
     "ENDPOINTS",
@@ -48,7 +51,8 @@ const FULL_SIZE: [&str; 5] = ["ENDPOINTS", "EVENTS", "OMITTED", "REMOTES", "DOUB
 const ENTRIES: u32 = 1_024;
 
 /// The own maps whose entries influence the verdicts on later packets.
-const TABLES: [&str; 6] = ["AFFINITY", "CONNTRACK", "FRAGMENTS", "ENDPOINTS", "DROPS", "POLICY_FLOWS"];
+const TABLES: [&str; 7] =
+    ["AFFINITIES", "FLOWS", "CONNTRACK", "FRAGMENTS", "ENDPOINTS", "DROPS", "POLICY_FLOWS"];
 
 const FROM_POD: &str = "skep_from_pod";
 const TO_POD: &str = "skep_to_pod";

@@ -57,7 +57,7 @@ impl LiveMaps {
             slots: open!(pins, "SLOTS", HashMap),
             backends: open!(pins, "BACKENDS", HashMap),
             ranges: open!(pins, "RANGES", LpmTrie),
-            affinity: open!(pins, "AFFINITY", HashMap),
+            affinity: open!(pins, "AFFINITIES", HashMap),
             node_addrs: open!(pins, "NODE_ADDRS", HashMap),
             remotes: Remotes::open(&pins)?,
         })
@@ -164,7 +164,7 @@ impl ServiceMaps for LiveMaps {
     }
 
     fn affinity(&self, key: AffinityKey) -> Result<Option<Affinity>> {
-        Ok(optional("AFFINITY", self.affinity.get(&Raw(key), 0))?.map(|affinity| affinity.0))
+        Ok(optional("AFFINITIES", self.affinity.get(&Raw(key), 0))?.map(|affinity| affinity.0))
     }
 
     fn has_source(&self, service: u32, addr: Addr) -> Result<bool> {

@@ -158,6 +158,12 @@ impl Connected {
         Self { pods, veths, world, open, sent: 0 }
     }
 
+    /// Replaces the node's sockets, which must still work, by new ones.
+    pub fn reopen_sockets(&mut self) {
+        self.open.drain(4..).for_each(|mut open| open.exchange(1));
+        self.open.extend([Connection::tcp((VIP, 80)), Connection::udp((VIP, 80))]);
+    }
+
     /// Asserts that the pod reaches the backend directly from the source port of its open connection with DNAT.
     pub fn assert_port_can_be_shared(&mut self) {
         const RANGE: &str = "/proc/sys/net/ipv4/ip_local_port_range";

@@ -4,7 +4,6 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
-use aya::maps::{HashMap, Map, MapData};
 use skep_abi::policy::{pod_flags, rule_set, verdict, verdict_prefix};
 use skep_abi::{PodPolicies, VerdictKey};
 use skep_dataplane::{AttachedPod, Dataplane, DropReason, Network, PolicyReport, PolicyTables};
@@ -137,12 +136,9 @@ pub fn drops(dataplane: &Dataplane, reason: DropReason) -> u64 {
     all.filter(|drops| drops.reason == reason).map(|drops| drops.packets).sum()
 }
 
-/// Removes the record of all connections that policies allowed, as if it had been evicted.
+/// Removes the record of all connections that policies allowed, as if they were older than the policies.
 pub fn forget_connections(sandbox: &Sandbox) {
-    let map = Map::LruHashMap(MapData::from_pin(sandbox.map("POLICY_FLOWS")).unwrap());
-    let mut map: HashMap<_, [u8; 40], [u8; 16]> = map.try_into().unwrap();
-    let keys: Vec<_> = map.keys().map(Result::unwrap).collect();
-    keys.iter().for_each(|key| map.remove(key).unwrap());
+    ["FLOWS", "POLICY_FLOWS"].into_iter().for_each(|name| super::pool::empty(&sandbox.map(name)));
 }
 
 /// Number of entries of a map of the node.

@@ -20,7 +20,6 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::ops::Range;
 
-use aya::maps::{HashMap, Map, MapData};
 use aya::programs::SchedClassifier;
 use common::Sandbox;
 use common::node::{DROP, NEXT, Node, Plan, REDIRECT, both, run_program, set_direct_return, set_snat_ports};
@@ -91,17 +90,9 @@ impl<'a> Runner<'a> {
 
     /// Clears the maps that have state of connections, and removes all Services.
     fn reset(&self) {
-        fn clear<const N: usize, const M: usize>(sandbox: &Sandbox, name: &str) {
-            let data = MapData::from_pin(sandbox.map(name)).unwrap();
-            let map = if name == "CONNTRACK" { Map::HashMap(data) } else { Map::LruHashMap(data) };
-            let mut map: HashMap<_, [u8; N], [u8; M]> = map.try_into().unwrap();
-            let keys: Vec<_> = map.keys().map(Result::unwrap).collect();
-            keys.iter().for_each(|key| map.remove(key).unwrap());
+        for name in ["CONNTRACK", "FRAGMENTS", "HELD_FRAGMENTS", "AFFINITIES", "USAGE"] {
+            common::pool::empty(&self.sandbox.map(name));
         }
-        clear::<40, 40>(self.sandbox, "CONNTRACK");
-        clear::<40, 40>(self.sandbox, "FRAGMENTS");
-        common::pool::empty(&self.sandbox.map("HELD_FRAGMENTS"));
-        clear::<20, 8>(self.sandbox, "AFFINITY");
         self.sync_services(&ServiceView::default());
     }
 

@@ -15,9 +15,6 @@ use crate::rows::sets;
 /// How often a Service is read when its slots were removed between two lookups, as in the programs.
 const READS: u32 = 3;
 
-/// Number of consecutive slots with which the search for an [`alternative`] ends.
-const CONSECUTIVE: usize = 12;
-
 /// The maps that a selection reads.
 pub(super) trait ServiceMaps {
     /// An entry of `SERVICES`.
@@ -26,7 +23,7 @@ pub(super) trait ServiceMaps {
     fn slot(&self, key: SlotKey) -> Result<Option<u32>>;
     /// An entry of `BACKENDS`.
     fn backend(&self, id: u32) -> Result<Option<Backend>>;
-    /// An entry of `AFFINITY`.
+    /// An entry of `AFFINITIES`.
     fn affinity(&self, key: AffinityKey) -> Result<Option<Affinity>>;
     /// Whether an address is in the source ranges of a Service.
     fn has_source(&self, service: u32, addr: Addr) -> Result<bool>;
@@ -73,9 +70,9 @@ pub struct Translation {
 }
 
 impl Translation {
-    /// The backends among which [`Choice::Random`] selects, apart from the rare cases of [`Avoidance::Partial`].
+    /// The backends among which [`Choice::Random`] selects.
     pub fn candidates(&self) -> impl Iterator<Item = SocketAddr> {
-        let avoids = matches!(self.avoidance, Avoidance::Complete | Avoidance::Partial);
+        let avoids = self.avoidance == Avoidance::Complete;
         self.backends.iter().copied().filter(move |backend| !avoids || !self.excluded.contains(backend))
     }
 }
@@ -86,8 +83,6 @@ pub enum Avoidance {
     /// All do.
     #[default]
     Complete,
-    /// So many backends are excluded that the search for another one may fail.
-    Partial,
     /// None does, because the Service has no other backend.
     Impossible,
     /// None does, because the Service keeps unreachable backends.
@@ -178,16 +173,12 @@ struct Candidate {
 
 fn avoidance(slots: &[Candidate], kept: Option<Candidate>) -> Avoidance {
     let all = || slots.iter().chain(&kept);
-    let has_only_avoided =
-        |start| slots.iter().skip(start).chain(slots).take(CONSECUTIVE).all(|slot| slot.is_avoided);
     if !all().any(|one| one.is_excluded) {
         Avoidance::Complete
     } else if !all().any(|one| one.is_avoided) {
         Avoidance::Disabled
     } else if slots.iter().all(|slot| slot.is_avoided) {
         Avoidance::Impossible
-    } else if (0..slots.len()).any(has_only_avoided) {
-        Avoidance::Partial
     } else {
         Avoidance::Complete
     }
@@ -201,7 +192,9 @@ fn replacement(slots: &[Candidate], hash: Option<u32>) -> Option<Choice> {
     }
     let Some(hash) = hash else { return Some(Choice::Random) };
     let slot = |attempt| slots.get(alternative(hash, attempt, slots.len() as u32)? as usize);
-    (0..ALTERNATIVES).filter_map(slot).find(|slot| !slot.is_avoided).map(|slot| Choice::Hash(slot.address))
+    let found = (0..ALTERNATIVES).filter_map(slot).find(|slot| !slot.is_avoided);
+    // Otherwise it is one of the agent's substitutes.
+    Some(found.map_or(Choice::Random, |slot| Choice::Hash(slot.address)))
 }
 
 /// The selection of a backend for one client.
@@ -279,9 +272,9 @@ impl<M: ServiceMaps> Selection<'_, M> {
     /// What identifies the client for session affinity and consistent hashing, if that is known.
     fn key(&self) -> Option<Addr> {
         match (self.by_packet, self.client.netns_cookie) {
-            (true, _) => Some(self.client.address.into()),
+            (true, 0) => Some(self.client.address.into()),
             (false, 0) => None,
-            (false, cookie) => Some(AffinityKey::netns(cookie)),
+            (_, cookie) => Some(AffinityKey::netns(cookie)),
         }
     }
 

@@ -140,29 +140,29 @@ fn session_affinity_keeps_a_backend_until_it_expires() {
     let mut memory = memory(&service);
     let (&backend, &Backend { service, .. }) = memory.tables.backends.iter().next_back().unwrap();
     let key = AffinityKey { client: AffinityKey::netns(COOKIE), service };
-    memory.affinity.push((key, Affinity { backend, last_seen: 50 }));
+    memory.affinity.push((key, Affinity { backend, last_seen: 50, seconds: 60 }));
     let kept = address(&memory.tables.backends[&backend]);
     assert_eq!(choice(&memory, &pod(), "10.96.0.10:80"), Choice::Affinity(kept));
     let other = Client { netns_cookie: COOKIE + 1, ..pod() };
     assert_eq!(choice(&memory, &other, "10.96.0.10:80"), Choice::Random);
     memory.affinity[0].1.last_seen = 39;
     assert_eq!(choice(&memory, &pod(), "10.96.0.10:80"), Choice::Random, "expired");
-    memory.affinity[0].1 = Affinity { backend: backend + 1, last_seen: 50 };
+    memory.affinity[0].1 = Affinity { backend: backend + 1, last_seen: 50, seconds: 60 };
     assert_eq!(choice(&memory, &pod(), "10.96.0.10:80"), Choice::Random, "the backend was removed");
 }
 
 #[test]
-fn client_whose_packets_are_translated_has_the_affinity_of_its_address() {
+fn client_whose_packets_are_translated_has_the_affinity_of_its_sockets() {
     let service = ServiceSpec { affinity_seconds: Some(60), ..web(&[2, 3]) };
     let mut memory = memory(&service);
     let (&backend, &Backend { service, .. }) = memory.tables.backends.iter().next_back().unwrap();
-    let key = AffinityKey { client: pod().address.into(), service };
-    memory.affinity.push((key, Affinity { backend, last_seen: 50 }));
+    let key = AffinityKey { client: AffinityKey::netns(COOKIE), service };
+    memory.affinity.push((key, Affinity { backend, last_seen: 50, seconds: 60 }));
     let by_packet = Client { by_packet: true, ..pod() };
     let kept = address(&memory.tables.backends[&backend]);
     assert_eq!(choice(&memory, &by_packet, "10.96.0.10:80"), Choice::Affinity(kept));
     assert!(found(&memory, &by_packet, "10.96.0.10:80").unwrap().by_packet);
-    assert_eq!(choice(&memory, &pod(), "10.96.0.10:80"), Choice::Random);
+    assert_eq!(choice(&memory, &pod(), "10.96.0.10:80"), Choice::Affinity(kept));
 }
 
 #[test]
@@ -198,7 +198,7 @@ fn excluded_backends_are_avoided_where_the_service_has_and_wants_others() {
 }
 
 #[test]
-fn avoidance_is_partial_exactly_if_the_search_fails_for_some_client() {
+fn one_remaining_backend_replaces_all_others() {
     for count in 2..20 {
         let slot = |index| Candidate {
             address: at("10.244.0.1:80"),
@@ -206,9 +206,8 @@ fn avoidance_is_partial_exactly_if_the_search_fails_for_some_client() {
             is_avoided: index != 1,
         };
         let slots: Vec<Candidate> = (0..count).map(slot).collect();
-        let fails = (0..1000).any(|hash| replacement(&slots, Some(hash)).is_none());
-        let expected = if fails { Avoidance::Partial } else { Avoidance::Complete };
-        assert_eq!(avoidance(&slots, None), expected, "{count} slots");
+        assert!((0..1000).all(|hash| replacement(&slots, Some(hash)).is_some()), "{count} slots");
+        assert_eq!(avoidance(&slots, None), Avoidance::Complete, "{count} slots");
     }
 }
 
@@ -219,7 +218,7 @@ fn session_affinity_to_an_excluded_backend_holds_only_without_another_one() {
     let (&backend, &Backend { service, .. }) =
         memory.tables.backends.iter().find(|(_, backend)| address(backend) == kept).unwrap();
     let key = AffinityKey { client: AffinityKey::netns(COOKIE), service };
-    memory.affinity.push((key, Affinity { backend, last_seen: 50 }));
+    memory.affinity.push((key, Affinity { backend, last_seen: 50, seconds: 60 }));
     for (excluded, expected) in
         [(vec![3], Choice::Affinity(kept)), (vec![1], Choice::Random), (vec![1, 3], Choice::Affinity(kept))]
     {

@@ -57,14 +57,14 @@ impl Simulated {
     }
 
     /// Calls the cleaner as the agent does, for this time.
-    fn clean_for(&mut self, cleaner: &mut ConntrackCleaner, time: Duration) {
+    fn clean_for(&mut self, cleaner: &mut Cleaner, time: Duration) {
         let end = self.now + time;
         while self.now < end {
             let ConntrackCleanup { pause, mut look, .. } = cleaner.run(self).unwrap();
             let mut next = self.now + pause;
             while let Some(interval) = look.filter(|interval| self.now + *interval < next) {
                 self.wait(interval);
-                look = look_interval(fill_level(self).unwrap(), LIMIT);
+                look = cleaner.look(self.entries() as u32, limits::CONNTRACK);
                 next = look.map_or(self.now, |_| next);
             }
             self.wait(next.saturating_sub(self.now));
@@ -73,18 +73,12 @@ impl Simulated {
 }
 
 impl Table for Simulated {
-    fn size(&self) -> u64 {
-        LIMIT
+    fn fill_level(&self) -> Result<(u32, u32)> {
+        Ok((self.entries() as u32, limits::CONNTRACK))
     }
 
     fn now(&self) -> Result<Duration> {
         Ok(self.now)
-    }
-
-    fn sample(&self, first: Option<Cursor>) -> Result<(usize, Option<Cursor>)> {
-        let first = first.unwrap_or(0);
-        let in_part: u64 = self.parts[(first / PART) as usize].values().sum();
-        Ok((in_part as usize * SAMPLE / PART as usize, Some(first + SAMPLE as Cursor)))
     }
 
     fn clean(&mut self, first: Option<Cursor>, now: u32, removal: Removal) -> Result<Cleaned> {
@@ -104,20 +98,9 @@ impl Table for Simulated {
 }
 
 #[test]
-fn entries_are_estimated_from_some_buckets() {
-    assert_eq!(estimate(70, None, None, 100), 70);
-    assert_eq!(estimate(70, None, Some(64), 100), 140);
-    assert_eq!(estimate(35, Some(32), Some(64), 100), 140);
-    assert_eq!(estimate(35, Some(96), None, 100), 140);
-    assert_eq!(estimate(1000, None, Some(1000), 131_072), 131_072);
-    assert!(is_nearly_full(estimate(1000, None, Some(1300), 131_072), 131_072));
-    assert!(!is_nearly_full(estimate(1000, None, Some(1400), 131_072), 131_072));
-}
-
-#[test]
 fn fuller_tables_are_checked_more_often() {
     let pauses = [0, 40, 60, 80, 100].map(|percent| {
-        let (mut table, mut cleaner) = (Simulated::new(0, Duration::ZERO), ConntrackCleaner::default());
+        let (mut table, mut cleaner) = (Simulated::new(0, Duration::ZERO), Cleaner::default());
         table.add(u64::from(PART) * percent / 100);
         let mut cleanups = (0..PARTS).map(|_| (cleaner.run(&mut table).unwrap(), cleaner.pass.is_none()));
         cleanups.find(|(_, is_last)| *is_last).unwrap().0.pause.as_millis()
@@ -127,7 +110,7 @@ fn fuller_tables_are_checked_more_often() {
 
 #[test]
 fn running_pass_is_restarted_when_the_table_becomes_nearly_full() {
-    let (mut table, mut cleaner) = (Simulated::new(0, Duration::ZERO), ConntrackCleaner::default());
+    let (mut table, mut cleaner) = (Simulated::new(0, Duration::ZERO), Cleaner::default());
     table.add(u64::from(PART) / 2);
     table.wait(Duration::from_secs(5));
     assert_eq!(cleaner.run(&mut table).unwrap().removed, 0, "there is room");
@@ -143,7 +126,7 @@ fn running_pass_is_restarted_when_the_table_becomes_nearly_full() {
 fn short_connections_never_fill_the_table() {
     for pass in [160, 480, 960, 1440, 1920].map(Duration::from_millis) {
         let mut table = Simulated::new(BUSY_NODE_PORT, pass);
-        table.clean_for(&mut ConntrackCleaner::default(), Duration::from_secs(600));
+        table.clean_for(&mut Cleaner::default(), Duration::from_secs(600));
         assert!(table.most <= LIMIT, "{} entries if a pass takes {pass:?}", table.most);
     }
 }
@@ -151,7 +134,7 @@ fn short_connections_never_fill_the_table() {
 #[test]
 fn busy_table_has_room_for_a_second_without_the_agent() {
     let (mut table, mut cleaner) =
-        (Simulated::new(BUSY_NODE_PORT, Duration::from_millis(500)), ConntrackCleaner::default());
+        (Simulated::new(BUSY_NODE_PORT, Duration::from_millis(500)), Cleaner::default());
     // The agent stops at different points of a pass.
     for milliseconds in (5000..6000).step_by(20) {
         table.clean_for(&mut cleaner, Duration::from_millis(milliseconds));
@@ -163,7 +146,7 @@ fn busy_table_has_room_for_a_second_without_the_agent() {
 #[test]
 fn closed_connections_wait_for_their_timeout_again_when_the_load_has_ended() {
     let (mut table, mut cleaner) =
-        (Simulated::new(BUSY_NODE_PORT, Duration::from_millis(500)), ConntrackCleaner::default());
+        (Simulated::new(BUSY_NODE_PORT, Duration::from_millis(500)), Cleaner::default());
     table.clean_for(&mut cleaner, Duration::from_secs(10));
     table.rate = 640;
     table.clean_for(&mut cleaner, Duration::from_secs(100));

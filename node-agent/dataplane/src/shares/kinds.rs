@@ -1,0 +1,89 @@
+//! What the entries of each table are to the cleaner.
+
+use std::os::fd::BorrowedFd;
+
+use skep_abi::{
+    Affinity, AffinityKey, CtEntry, CtKey, FlowKey, KeptFlow, Owner, Plain, Shared, SocketKey, SocketPeer,
+};
+
+use super::ledger::Seen;
+use crate::conntrack;
+use crate::error::Result;
+use crate::expiry::{Removal, is_due};
+use crate::raw_map::remove_unchanged;
+
+/// A value of a table.
+pub(super) trait Entry: Plain {
+    type Key: Plain;
+
+    fn seen(&self, key: &Self::Key, now: u32) -> Seen;
+
+    /// Removes it if it is due, and returns the number of removed entries.
+    fn remove_if_due(&self, map: BorrowedFd<'_>, key: &Self::Key, now: u32, removal: Removal) -> Result<u32>;
+}
+
+impl Entry for CtEntry {
+    type Key = CtKey;
+
+    fn seen(&self, key: &CtKey, now: u32) -> Seen {
+        let activity = self.activity(key.proto);
+        // The other entry of a connection has no state.
+        let is_tentative = self.state != 0 && !activity.is_assured();
+        Seen { owner: self.owner, idle: activity.idle(now), is_tentative }
+    }
+
+    fn remove_if_due(&self, map: BorrowedFd<'_>, key: &CtKey, now: u32, removal: Removal) -> Result<u32> {
+        conntrack::remove_if_due(map, key, self, now, removal).map(Option::unwrap_or_default)
+    }
+}
+
+impl Entry for KeptFlow {
+    type Key = FlowKey;
+
+    fn seen(&self, key: &FlowKey, now: u32) -> Seen {
+        let activity = self.flow.activity(key.proto);
+        Seen { owner: self.owner, idle: activity.idle(now), is_tentative: !activity.is_assured() }
+    }
+
+    fn remove_if_due(&self, map: BorrowedFd<'_>, key: &FlowKey, now: u32, removal: Removal) -> Result<u32> {
+        let is_due = is_due(&self.flow.activity(key.proto), now, removal);
+        Ok((is_due && remove_unchanged(map, Shared::Flows.map(), key, self)?).into())
+    }
+}
+
+impl Entry for Affinity {
+    type Key = AffinityKey;
+
+    fn seen(&self, key: &AffinityKey, now: u32) -> Seen {
+        Seen {
+            owner: Owner::service(key.service),
+            idle: now.saturating_sub(self.last_seen),
+            is_tentative: false,
+        }
+    }
+
+    fn remove_if_due(
+        &self,
+        map: BorrowedFd<'_>,
+        key: &AffinityKey,
+        now: u32,
+        removal: Removal,
+    ) -> Result<u32> {
+        let is_idle = matches!(removal, Removal::Idle(limit) if self.seen(key, now).idle >= limit);
+        let is_due = is_idle || !self.holds(self.seconds, now);
+        Ok((is_due && remove_unchanged(map, Shared::Affinities.map(), key, self)?).into())
+    }
+}
+
+impl Entry for SocketPeer {
+    type Key = SocketKey;
+
+    fn seen(&self, _: &SocketKey, _: u32) -> Seen {
+        Seen { owner: self.owner, idle: 0, is_tentative: false }
+    }
+
+    /// The programs remove it with its socket.
+    fn remove_if_due(&self, _: BorrowedFd<'_>, _: &SocketKey, _: u32, _: Removal) -> Result<u32> {
+        Ok(0)
+    }
+}
