@@ -1,11 +1,12 @@
-//! The differences that are no faults. Every other one fails the test.
+//! The differences that do not fail the test.
 
 use nix::errno::Errno;
 
-use super::cluster::{Family, HOST_PORTS, Host, Service, Target};
+use super::cluster::{Family, Host, Target};
 use super::programs::Event;
-use super::sequence::{Action, Bind, Flags, Protocol, Side};
-use super::verdict::{Case, Difference, Done, UDP_TIMEOUT};
+use super::sequence::{Action, Bind, Flags, Number, Protocol, Side};
+use super::verdict::Difference::{self, *};
+use super::verdict::{Case, Done, UDP_TIMEOUT};
 
 /// What follows a difference.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -17,7 +18,7 @@ pub(super) enum Then {
 
 pub(super) struct Known {
     pub(super) name: &'static str,
-    difference: Difference,
+    differences: &'static [Difference],
     pub(super) then: Then,
     applies: fn(&Case, Done) -> bool,
 }
@@ -25,14 +26,8 @@ pub(super) struct Known {
 /// Where Skep does better than netfilter.
 const IMPROVEMENTS: &[Known] = &[
     Known {
-        name: "better: a connection that has been half closed for an hour still works",
-        difference: Difference::Events,
-        then: Then::Stop,
-        applies: |case, done| case.is_half_closed(done) && case.works(case.skep),
-    },
-    Known {
         name: "better: the server sees the client's address where the answers need no SNAT",
-        difference: Difference::SourceAddress,
+        differences: &[SourceAddress],
         then: Then::GoOn,
         applies: |case, done| {
             let (ours, client) = (case.skep.arrivals[0], done.client.host);
@@ -43,29 +38,39 @@ const IMPROVEMENTS: &[Known] = &[
     },
     Known {
         name: "better: an answer or an ICMP error arrives after netfilter has forgotten the flow",
-        difference: Difference::Events,
+        differences: &[Events, Quote],
         then: Then::GoOn,
-        applies: |case, done| case.is_late(done) && case.works(case.skep),
+        applies: |case, done| {
+            let is_quoted =
+                case.skep.quoted.is_none_or(|to| Some(to) == done.target.map(|it| it.address(case.family)));
+            case.is_late(done) && case.works(case.skep) && is_quoted
+        },
     },
     Known {
         name: "better: a connection outlasts a stray segment",
-        difference: Difference::Events,
+        differences: &[Events],
         then: Then::Stop,
         applies: |case, done| {
             case.works(case.skep) && case.of_port(done).any(|it| matches!(it.action, Action::Stray(..)))
         },
     },
     Known {
+        name: "better: a connection that has been half closed for an hour still works",
+        differences: &[Events],
+        then: Then::Stop,
+        applies: |case, done| case.is_half_closed(done) && case.works(case.skep),
+    },
+    Known {
         name: "better: a second connection from one port to one address works, at another endpoint",
-        difference: Difference::Events,
+        differences: &[Events],
         then: Then::Stop,
         applies: |case, done| {
             case.works(case.skep) && case.netfilter.events == done.fails_with(Errno::EADDRNOTAVAIL)
         },
     },
     Known {
-        name: "better: a connection from a reused port gets a current endpoint, where netfilter keeps the old one",
-        difference: Difference::Server,
+        name: "better: a connection from a reused port gets a current endpoint, not the old one",
+        differences: &[Server],
         then: Then::Stop,
         applies: |case, done| {
             let backends = done.target.map(|target| target.backends(done.client.host, case.endpoints));
@@ -78,8 +83,14 @@ const IMPROVEMENTS: &[Known] = &[
 /// Where nothing works behind netfilter either.
 const FAILURES: &[Known] = &[
     Known {
+        name: "neither: an answer to a forgotten flow goes astray",
+        differences: &[Events, Quote],
+        then: Then::GoOn,
+        applies: |case, done| case.is_late(done) && !case.works(case.netfilter),
+    },
+    Known {
         name: "neither: a connection that has been half closed for an hour ends in another way",
-        difference: Difference::Events,
+        differences: &[Events],
         then: Then::Stop,
         applies: |case, done| {
             case.is_half_closed(done)
@@ -87,8 +98,20 @@ const FAILURES: &[Known] = &[
         },
     },
     Known {
-        name: "neither: a second connection from one port to one address is refused with another error",
-        difference: Difference::Events,
+        name: "neither: a stray segment to a closed socket resets its peer, unless netfilter drops it",
+        differences: &[Events],
+        then: Then::Stop,
+        applies: |case, done| {
+            let is_reset =
+                |event: &Event| matches!(event, Event::Error(of, _, Errno::EPIPE) if *of == done.index);
+            matches!(done.action, Action::Stray(..))
+                && case.follows(done, |it| matches!(it.action, Action::Close(_)))
+                && case.skep.events.iter().chain(&case.netfilter.events).all(is_reset)
+        },
+    },
+    Known {
+        name: "neither: a second connection from one port to one address fails with another error",
+        differences: &[Events],
         then: Then::Stop,
         applies: |case, done| {
             case.skep.events == done.fails_with(Errno::ECONNREFUSED)
@@ -96,134 +119,162 @@ const FAILURES: &[Known] = &[
         },
     },
     Known {
-        name: "neither: an answer to a forgotten flow goes astray",
-        difference: Difference::Events,
-        then: Then::GoOn,
-        applies: |case, done| case.is_late(done) && !case.works(case.netfilter),
-    },
-    Known {
         // In its mode `iptables`, kube-proxy does not refuse them either.
         name: "neither: only pods get a refusal for pings and other ports of a ClusterIP",
-        difference: Difference::Events,
+        differences: &[Events],
         then: Then::Stop,
         applies: |case, done| {
-            let is_ping =
-                done.client.protocol == Protocol::Ping && matches!(done.target, Some(Target::ClusterIp(_)));
-            (is_ping || matches!(done.target, Some(Target::OtherPort(_))))
-                && !Host::PODS.contains(&done.client.host)
-                && case.skep.arrivals.is_empty()
+            done.is_unserved() && !Host::PODS.contains(&done.client.host) && case.skep.arrivals.is_empty()
+        },
+    },
+    Known {
+        // Linux does not clear that address.
+        name: "neither: a disconnected IPv6 socket hears only from its former peer's address",
+        differences: &[Events],
+        then: Then::Stop,
+        applies: |case, done| {
+            case.family == Family::V6
+                && case.follows(done, |it| it.action == Action::Disconnect)
+                && case.skep.arrivals.len() == case.netfilter.arrivals.len()
+                && case.netfilter.events.iter().all(|event| matches!(event, Event::Bounce(..)))
+                && !case.skep.events.is_empty()
         },
     },
 ];
 
-/// Where Skep does worse than netfilter: because it translates some addresses in the socket, or because it keeps no entry for a flow that
-/// needs no NAT, and uses SNAT less.
+/// Where Skep does worse than netfilter: because it translates addresses in the sockets of the node and in UDP sockets to port 53, because
+/// it keeps no entry for most flows without NAT, or because it changes fewer ports.
 const LIMITS: &[Known] = &[
     Known {
         name: "worse: a TCP socket of the node cannot reach one server at two addresses from one port",
-        difference: Difference::Events,
+        differences: &[Events],
         then: Then::Stop,
         applies: |case, done| {
-            let backends =
-                done.target.map_or(Vec::new(), |target| target.backends(Host::Node, case.endpoints));
             done.client.host == Host::Node
                 && case.skep.events == done.fails_with(Errno::EADDRNOTAVAIL)
-                && backends.into_iter().any(|server| case.twins(done, server).next().is_some())
+                && case.twins(done).next().is_some()
         },
     },
     Known {
-        name: "worse: a UDP socket that reaches one server at two addresses gets all answers from one of them",
-        difference: Difference::Events,
+        name: "worse: a UDP socket that reaches one server at two addresses gets all answers from one",
+        differences: &[Events],
         then: Then::Stop,
         applies: |case, done| {
-            let server = case.request(done).and_then(|it| it.server);
-            matches!(done.action, Action::Answer(_) | Action::Reject(_))
-                && server.is_some_and(|server| {
-                    case.twins(done, server).any(|it| it.is_udp_in_socket() || done.is_udp_in_socket())
-                })
+            done.is_reaction() && case.twins(done).any(|it| it.is_udp_in_socket() || done.is_udp_in_socket())
         },
     },
     Known {
-        name: "worse: of two flows from one port to one server, one gets another port, where netfilter's SNAT keeps them apart",
-        difference: Difference::SourcePort,
-        then: Then::GoOn,
-        applies: |case, done| done.server.is_some_and(|server| case.twins(done, server).next().is_some()),
-    },
-    Known {
-        name: "worse: a UDP flow without an entry gets another port when a later flow reaches its server through a Service",
-        difference: Difference::Continuity,
-        then: Then::GoOn,
+        name: "worse: a UDP flow ends with its socket, although the next one has the same port",
+        differences: &[Server, Events],
+        then: Then::Stop,
         applies: |case, done| {
-            (done.is_direct() || done.is_udp_in_socket())
-                && done.server.is_some_and(|server| case.twins(done, server).next().is_some())
+            let has_moved = case.arrivals().is_some_and(|(ours, theirs)| ours.server != theirs.server);
+            let is_orphan =
+                done.is_reaction() && case.follows(done, |it| matches!(it.action, Action::Close(_)));
+            done.is_udp_in_socket()
+                && case.is_port_reused(done)
+                && (has_moved && case.request(done).is_none() || is_orphan)
         },
     },
     Known {
-        name: "worse: a flow of the node gets another port if SNAT has kept that port for a flow to the same server",
-        difference: Difference::SourcePort,
-        then: Then::GoOn,
-        applies: |case, done| done.client.host == Host::Node && case.shares_port_with_snat(done, done.server),
-    },
-    Known {
-        name: "worse: a UDP socket cannot connect to a Service without endpoints",
-        difference: Difference::Events,
+        name: "worse: a UDP socket cannot connect or send to a Service without endpoints",
+        differences: &[Events],
         then: Then::Stop,
         applies: |case, done| {
             done.is_udp_in_socket()
-                && matches!(done.action, Action::Connect(_))
-                && done.service().is_some_and(|service| case.endpoints[service as usize].is_empty())
+                && case.has_no_endpoints(done)
                 && case.skep.events == done.fails_with(Errno::ECONNREFUSED)
         },
     },
     Known {
+        name: "worse: a connected UDP socket is aborted when its Service loses the last endpoint",
+        differences: &[Events],
+        then: Then::Stop,
+        applies: |case, done| {
+            done.is_udp_in_socket()
+                && case.has_no_endpoints(done)
+                && case.skep.events.starts_with(&done.fails_with(Errno::ECONNABORTED))
+        },
+    },
+    Known {
         name: "worse: the error queue of a UDP socket names the endpoint",
-        difference: Difference::Quote,
+        differences: &[Quote],
         then: Then::GoOn,
-        applies: |_, done| done.is_udp_in_socket(),
+        applies: |case, done| done.is_udp_in_socket() || case.twins(done).any(Done::is_udp_in_socket),
+    },
+    Known {
+        // Its next datagram gets another port, and answers on their way seem to come from the Service.
+        name: "worse: a UDP flow without an entry loses its port to a later one through a Service",
+        differences: &[Continuity, Events, Quote],
+        then: Then::GoOn,
+        applies: |case, done| {
+            let has_no_entry = done.is_udp_in_socket()
+                || done.is_direct() && (done.client.host.is_local() || case.servers(done) == [Host::Node]);
+            let is_later = |it: Done| {
+                !it.is_direct() && case.request(done).is_some_and(|request| request.step < it.step)
+            };
+            has_no_entry
+                && (done.is_reaction() || case.works(case.skep) && case.works(case.netfilter))
+                && case.twins(done).any(is_later)
+        },
+    },
+    Known {
+        // netfilter does the same, except where it has given the other flow SNAT.
+        name: "worse: of two flows from one port to one server, one gets another port",
+        differences: &[SourcePort],
+        then: Then::GoOn,
+        applies: |case, done| case.twins(done).next().is_some(),
+    },
+    Known {
+        // netfilter does the same without `fully-random`.
+        name: "worse: a flow of the node gets another port if SNAT has kept that port for another flow",
+        differences: &[SourcePort],
+        then: Then::GoOn,
+        applies: |case, done| done.client.host == Host::Node && case.rivals(done).next().is_some(),
+    },
+    Known {
+        // Its segments could be those of a connection of the node.
+        name: "worse: a connection to the node's address that was half closed for an hour is not picked up",
+        differences: &[Events],
+        then: Then::Stop,
+        applies: |case, done| {
+            case.is_half_closed(done)
+                && !done.is_direct()
+                && done
+                    .target
+                    .is_some_and(|to| to.address(case.family).ip() == Host::Node.address(case.family))
+        },
     },
 ];
 
 /// Faults that are not mended yet.
 const OPEN: &[Known] = &[
     Known {
-        name: "fault: the answer of a server on the node to a socket of the node with a front end's port gets DNAT",
-        difference: Difference::Events,
+        name: "fault: the answer of a server on the node to a socket with a front end's port gets DNAT",
+        differences: &[Events],
         then: Then::Stop,
         applies: |case, done| {
-            matches!(done.action, Action::Answer(_))
+            done.is_reaction()
                 && done.has_front_port()
                 && done.client.host == Host::Node
-                && case.server(done) == Some(Host::Node)
+                && case.servers(done) == [Host::Node]
         },
     },
     Known {
-        name: "fault: a socket of the node and a pod that reaches itself have the same source",
-        difference: Difference::Events,
+        name: "fault: the answer to a fragmented IPv6 datagram from a front end's port gets DNAT",
+        differences: &[Events],
         then: Then::Stop,
         applies: |case, done| {
-            let (server, host) = (case.server(done), done.client.host);
-            let has_both = |it: &Done| {
-                it.client.port == done.client.port
-                    && it.server == server
-                    && [it.client.host, host].map(Some).contains(&server)
-                    && [it.client.host, host].contains(&Host::Node)
-            };
-            server != Some(Host::Node)
-                && case.shares_port_with_snat(done, server)
-                && case.earlier.iter().any(has_both)
-        },
-    },
-    Known {
-        name: "fault: a socket that is bound to 127.0.0.1 does not reach a host port there",
-        difference: Difference::Events,
-        then: Then::Stop,
-        applies: |case, done| {
-            done.client.bind == Bind::Loopback && case.skep.events == done.fails_with(Errno::EINVAL)
+            done.is_reaction()
+                && done.has_front_port()
+                && done.client.host == Host::Node
+                && done.client.is_large
+                && case.family == Family::V6
         },
     },
     Known {
         name: "fault: a stray SYN to a connection of the node from a front end's port gets DNAT",
-        difference: Difference::Events,
+        differences: &[Events],
         then: Then::Stop,
         applies: |case, done| {
             done.has_front_port()
@@ -233,104 +284,91 @@ const OPEN: &[Known] = &[
         },
     },
     Known {
+        name: "fault: a flow with SNAT and a socket of the node have the same source",
+        differences: &[Events, Continuity],
+        then: Then::Stop,
+        applies: |case, done| {
+            case.rivals(done).any(|it| [it.client.host, done.client.host].contains(&Host::Node))
+        },
+    },
+    Known {
+        name: "fault: a socket that is bound to 127.0.0.1 does not reach a host port there",
+        differences: &[Events],
+        then: Then::Stop,
+        applies: |case, done| {
+            done.client.bind == Bind::Loopback && case.skep.events == done.fails_with(Errno::EINVAL)
+        },
+    },
+    Known {
         name: "fault: a fragmented IPv6 packet is not refused",
-        difference: Difference::Events,
+        differences: &[Events],
         then: Then::GoOn,
         applies: |case, done| {
             case.family == Family::V6
                 && done.client.is_large
-                && matches!(done.action, Action::Send | Action::SendTo(_))
-                && done.target.is_some_and(|target| {
-                    done.client.protocol == Protocol::Ping && matches!(target, Target::ClusterIp(_))
-                        || target.backends(Host::Node, case.endpoints).is_empty()
-                })
+                && (done.is_unserved() || case.has_no_endpoints(done))
                 && case.skep.events.is_empty()
-                && case.skep.arrivals.is_empty()
+                && case.netfilter.events == done.fails_with(Errno::ECONNREFUSED)
+        },
+    },
+    Known {
+        name: "fault: a reset near the right number ends a half-closed connection",
+        differences: &[Events],
+        then: Then::Stop,
+        applies: |case, done| {
+            case.of_port(done).any(|it| matches!(it.action, Action::Shutdown(_) | Action::Close(_))) && case.of_port(done).any(|it| matches!(it.action, Action::Stray(_, Flags::Rst | Flags::RstAck, at) if at != Number::Far))
+        },
+    },
+    Known {
+        name: "fault: a FIN near the right number counts",
+        differences: &[Events],
+        then: Then::Stop,
+        applies: |case, done| {
+            case.of_port(done)
+                .any(|it| matches!(it.action, Action::Stray(_, Flags::FinAck, at) if at != Number::Far))
+        },
+    },
+    Known {
+        name: "fault: a ping to the node is taken for the answer to a pod's",
+        differences: &[Events],
+        then: Then::Stop,
+        applies: |case, done| {
+            done.client.protocol == Protocol::Ping
+                && done.server.is_some_and(|at| {
+                    Host::PODS.contains(&at)
+                        && done.target != Some(Target::Direct(at))
+                        && done.target != Some(Target::Closed(at))
+                })
+        },
+    },
+    Known {
+        name: "fault: a connected UDP socket is aborted for a Service that it has left",
+        differences: &[Events],
+        then: Then::Stop,
+        applies: |case, done| {
+            case.skep.events == done.fails_with(Errno::ECONNABORTED)
+                && case.follows(done, |it| it.is_udp_in_socket() && it.target != done.target)
+        },
+    },
+    Known {
+        name: "fault: an ICMP error about a direct flow beside one with NAT is lost",
+        differences: &[Events],
+        then: Then::GoOn,
+        applies: |case, done| {
+            let has_nat = case.twins(done).next().is_some()
+                || case.of_port(done).any(|it| {
+                    it.is_reaction() && case.of_port(done).any(|first| first.time + UDP_TIMEOUT < it.time)
+                });
+            matches!(done.action, Action::Complain(_) | Action::Reject(_))
+                && done.is_direct()
+                && has_nat
+                && case.skep.events.is_empty()
         },
     },
 ];
 
-impl Done {
-    /// Whether the client's port has the number of a front end at the node's address.
-    fn has_front_port(self) -> bool {
-        let fronts = Service::ALL.map(Service::node_port).into_iter().chain(HOST_PORTS.map(|(_, port)| port));
-        fronts.chain([Service::Time.port()]).any(|port| port == self.client.port)
-    }
-
-    fn service(self) -> Option<Service> {
-        self.target?.service()
-    }
-
-    fn fails_with(self, error: Errno) -> [Event; 1] {
-        [Event::Error(self.index, Side::Client, error)]
-    }
-
-    fn is_direct(self) -> bool {
-        matches!(self.target, None | Some(Target::Direct(_) | Target::Closed(_)))
-    }
-
-    /// Whether the socket hooks translate its datagrams.
-    fn is_udp_in_socket(self) -> bool {
-        let is_dns = self.target.is_some_and(|target| target.address(Family::V4).port() == 53);
-        let has_hooks =
-            self.client.host == Host::Node || is_dns && matches!(self.client.host, Host::PodA | Host::PodB);
-        self.client.protocol == Protocol::Udp && !self.is_direct() && has_hooks
-    }
-}
-
-impl Case<'_> {
-    /// Whether it is a server's reaction to a datagram, after the timeout for UDP or a change of endpoints.
-    fn is_late(&self, done: Done) -> bool {
-        matches!(done.action, Action::Answer(_) | Action::Reject(_))
-            && self
-                .request(done)
-                .is_some_and(|it| it.time + UDP_TIMEOUT < done.time || it.changes < done.changes)
-    }
-
-    /// The flows from the port of an action that have reached a server at another address.
-    fn twins(&self, done: Done, server: Host) -> impl Iterator<Item = Done> {
-        self.of_port(done).filter(move |it| it.server == Some(server) && it.target != done.target)
-    }
-
-    /// Whether another host has reached a server from the same port number.
-    fn shares_port_with_snat(&self, done: Done, server: Option<Host>) -> bool {
-        let port = |it: &Done| (it.client.protocol, it.client.port);
-        let is_other = |it: &Done| it.client.host != done.client.host && port(it) == port(&done);
-        done.client.port != 0
-            && server.is_some()
-            && self.earlier.iter().any(|it| is_other(it) && it.server == server)
-    }
-
-    /// Whether one side closed the connection more than an hour ago, after which kube-proxy lets netfilter forget it.
-    fn is_half_closed(&self, done: Done) -> bool {
-        let is_closing =
-            |it: &Done| it.index == done.index && matches!(it.action, Action::Shutdown(_) | Action::Close(_));
-        done.client.protocol == Protocol::Tcp
-            && self.earlier.iter().any(|it| is_closing(it) && it.time + 3600 < done.time)
-    }
-
-    /// The server of an action's flow.
-    fn server(&self, done: Done) -> Option<Host> {
-        done.server
-            .or_else(|| self.request(done)?.server)
-            .or_else(|| Some(self.netfilter.arrivals.first()?.server))
-    }
-
-    /// An action, and the earlier ones of its socket and of others with the same port.
-    fn of_port(&self, done: Done) -> impl Iterator<Item = Done> {
-        let port = |it: &Done| (it.client.host, it.client.protocol, it.client.port);
-        let is_same =
-            move |it: &Done| it.index == done.index || done.client.port != 0 && port(it) == port(&done);
-        self.earlier.iter().copied().filter(is_same).chain([done])
-    }
-}
-
 pub(super) fn find(difference: Difference, case: &Case) -> Option<&'static Known> {
-    let done = case.done?;
-    IMPROVEMENTS
-        .iter()
-        .chain(FAILURES)
-        .chain(LIMITS)
-        .chain(OPEN)
-        .find(|known| known.difference == difference && (known.applies)(case, done))
+    let done = case.done.or_else(|| case.aborted())?;
+    let mut all = [IMPROVEMENTS, FAILURES, LIMITS, OPEN].into_iter().flatten();
+    all.find(|known| known.differences.contains(&difference) && (known.applies)(case, done))
 }

@@ -9,6 +9,7 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // helpers of tests
 
+mod circumstances;
 mod cluster;
 mod known;
 mod kube_proxy;

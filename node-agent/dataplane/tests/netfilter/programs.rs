@@ -388,13 +388,17 @@ impl<'a> Programs<'a> {
         Some(())
     }
 
-    /// Reads from all sockets.
+    /// Reads from all sockets until nothing more happens.
     pub(super) fn observe(&mut self, outcome: &mut Outcome) {
-        self.machines.settle();
+        self.read(outcome);
+        // A delayed ACK would pass at some later step. The option sends it, if everything was read.
         for flow in self.flows.iter().filter(|flow| flow.halves.is_some()) {
-            // A delayed ACK would pass at some later step.
             flow.ends.iter().flatten().for_each(|socket| socket.set_tcp_quickack(true).unwrap());
         }
+        self.read(outcome);
+    }
+
+    fn read(&mut self, outcome: &mut Outcome) {
         self.machines.settle();
         for (index, flow) in self.flows.iter_mut().enumerate().filter(|(_, flow)| flow.is_bound) {
             for side in [Side::Client, Side::Server] {

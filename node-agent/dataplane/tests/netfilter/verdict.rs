@@ -29,6 +29,8 @@ pub(super) enum Difference {
 /// An action that applied to its socket.
 #[derive(Clone, Copy)]
 pub(super) struct Done {
+    /// Its place in the sequence.
+    pub(super) step: usize,
     pub(super) index: usize,
     pub(super) client: Client,
     pub(super) action: Action,
@@ -85,9 +87,9 @@ impl Case<'_> {
 
     /// The last datagram of an action's socket to its target that has arrived.
     pub(super) fn request(&self, done: Done) -> Option<&Done> {
-        self.earlier
-            .iter()
-            .rfind(|it| (it.index, it.target) == (done.index, done.target) && it.server.is_some())
+        let is_sent =
+            |it: &Done| matches!(it.action, Action::Send | Action::SendTo(_)) && it.server.is_some();
+        self.earlier.iter().rfind(|it| (it.index, it.target) == (done.index, done.target) && is_sent(it))
     }
 
     /// Whether its flow may have expired, and has the same source behind netfilter only because that prefers the client's port.

@@ -75,7 +75,8 @@ impl Worlds<'_> {
                     let (client, target) = (sequence.clients[index], ours.target(index, action));
                     skep = ours.act(index, action, 0);
                     let server = skep.arrivals.first().map(|arrival| arrival.server);
-                    let this = *done.insert(Done { index, client, action, target, server, time, changes });
+                    let this =
+                        *done.insert(Done { step: at, index, client, action, target, server, time, changes });
                     netfilter =
                         theirs.act(index, action, choice(this, theirs.server(index), &endpoints).dscp());
                 }
