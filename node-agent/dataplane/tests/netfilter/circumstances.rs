@@ -94,7 +94,10 @@ impl Case<'_> {
     pub(super) fn servers(&self, done: Done) -> Vec<Host> {
         let possible =
             || done.target.map_or(Vec::new(), |target| target.backends(done.client.host, self.endpoints));
-        done.server.or_else(|| self.request(done)?.server).map_or_else(possible, |server| vec![server])
+        done.server
+            .filter(|_| !done.is_reaction())
+            .or_else(|| self.request(done)?.server)
+            .map_or_else(possible, |server| vec![server])
     }
 
     /// Whether an action's socket has done something before.

@@ -332,7 +332,7 @@ const OPEN: &[Known] = &[
         name: "fault: a ping to the node is taken for the answer to a pod's",
         differences: &[Events],
         then: Then::Stop,
-        applies: |case, done| {
+        applies: |_, done| {
             done.client.protocol == Protocol::Ping
                 && done.server.is_some_and(|at| {
                     Host::PODS.contains(&at)
