@@ -8,10 +8,8 @@
 pub const SERVICES: u32 = 98_304;
 /// `SLOTS`: members of backend sets; a set that changes is stored twice for a moment.
 pub const SLOTS: u32 = 262_144;
-/// `BACKENDS`.
+/// `BACKENDS`, and `LOCAL_BACKENDS`, which has some of them.
 pub const BACKENDS: u32 = 262_144;
-/// `LOCAL_BACKENDS`: those of them that are pods of this node.
-pub const LOCAL_BACKENDS: u32 = 16_384;
 /// `AFFINITIES`: (Service port, client) pairs.
 pub const AFFINITIES: u32 = 65_536;
 /// `SUBSTITUTES`: Service ports with many endpoints, of which some are excluded.

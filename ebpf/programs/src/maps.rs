@@ -58,7 +58,7 @@ pub(crate) static BACKENDS: HashMap<u32, Backend> =
 
 #[map]
 pub(crate) static LOCAL_BACKENDS: HashMap<Backend, u32> =
-    HashMap::with_max_entries(limits::LOCAL_BACKENDS, BPF_F_NO_PREALLOC);
+    HashMap::with_max_entries(limits::BACKENDS, BPF_F_NO_PREALLOC);
 
 #[map]
 pub(crate) static NODE_ADDRS: HashMap<Addr, NodeAddr> =

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use aya::maps::{HashMap, Map, MapData};
+use skep_abi::Backend;
 use skep_abi::service::backend_flags;
-use skep_abi::{Backend, limits};
 
 use crate::batch;
 use crate::error::Result;
@@ -60,9 +60,7 @@ impl LocalBackends {
 
     fn put(&mut self, maps: &Maps, id: u32, backend: &Backend) -> Result<()> {
         let key = key(backend);
-        // A full map must not keep Services from being updated.
-        let is_full = self.known.len() >= limits::LOCAL_BACKENDS as usize && !self.known.contains_key(&key);
-        if is_full || self.known.get(&key) == Some(&id) {
+        if self.known.get(&key) == Some(&id) {
             return Ok(());
         }
         // EndpointSlices that people write need not name the node.

@@ -22,13 +22,14 @@ use crate::room::Entries;
 use crate::sys::{self, MapDef};
 
 /// Maps with their numbers of entries.
-pub(crate) type MapSizes = [(&'static str, u32); 8];
+pub(crate) type MapSizes = [(&'static str, u32); 9];
 
 /// The sizes at scale 1.
 const SCALED: MapSizes = [
     ("SERVICES", limits::SERVICES),
     ("SLOTS", limits::SLOTS),
     ("BACKENDS", limits::BACKENDS),
+    ("LOCAL_BACKENDS", limits::BACKENDS),
     ("RANGES", limits::RANGES),
     ("PEER_CLASSES", limits::PEER_CLASSES),
     ("BLOCK_CLASSES", limits::BLOCK_CLASSES),
@@ -40,7 +41,7 @@ const SCALED: MapSizes = [
 const SMALL_MACHINES: [(u64, u32); 2] = [(768, 8), (1536, 4)];
 
 /// The maps that start small.
-const GROWING: [&str; 4] = ["SERVICES", "SLOTS", "BACKENDS", "PEER_CLASSES"];
+const GROWING: [&str; 5] = ["SERVICES", "SLOTS", "BACKENDS", "LOCAL_BACKENDS", "PEER_CLASSES"];
 /// Their size until they grow.
 const INITIAL_SIZE: u32 = 16_384;
 

@@ -47,6 +47,28 @@ fn lost_pods(p: &Plan, count: u128) -> Vec<IpAddr> {
 }
 
 #[test]
+fn the_last_backend_is_found_among_hundreds_of_excluded_ones() {
+    both(|sandbox, p| {
+        let node = Node::new(sandbox);
+        let all = [&lost_pods(p, 200)[..], &[p.outside]].concat();
+        exclude(&node.dataplane, p.elsewhere, u64::MAX);
+        node.dataplane.exclusions_changed();
+        for (consistent, ports) in [(false, 2000..2100), (true, 3000..3100)] {
+            sync(&node, ServiceSpec { consistent, ..exposed(p, &all) });
+            node.dataplane.abort_stale_sockets().unwrap();
+            for port in ports {
+                let syn = Packet::tcp(Ip::new(p.client(port as u8), p.balancer), port, 80, SYN);
+                assert_eq!(inbound(sandbox, &node, &syn).dst(), p.outside);
+            }
+        }
+        exclude(&node.dataplane, p.elsewhere, 0);
+        node.dataplane.exclusions_changed();
+        node.dataplane.abort_stale_sockets().unwrap();
+        assert_eq!(common::policies::entries(&node.dataplane, "SUBSTITUTES"), 0);
+    });
+}
+
+#[test]
 fn new_connections_avoid_excluded_backends_unless_they_are_the_last_ones() {
     both(|sandbox, p| {
         let (node, lost) = (Node::new(sandbox), lost_pods(p, 9));

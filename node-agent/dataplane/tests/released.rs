@@ -111,9 +111,9 @@ fn start_released_agent(sandbox: &Sandbox) {
             (known.key_size(), known.value_size(), known.map_flags()),
             "{name} has the entries that version 0.4.0 knows"
         );
-        // That version accepts any size of the conntrack table and of LRU maps.
+        // That version accepts any size of these two, and of LRU maps.
         let has_any_size =
-            name == "CONNTRACK" || known.map_type() == bpf_map_type::BPF_MAP_TYPE_LRU_HASH as u32;
+            ["CONNTRACK", "LOCAL_BACKENDS"].contains(&name) || known.map_type() == bpf_map_type::BPF_MAP_TYPE_LRU_HASH as u32;
         let sizes = (found.max_entries(), known.max_entries());
         assert!(sizes.0 == sizes.1 || has_any_size, "{name}: {sizes:?}");
         assert_eq!(found.map_type().unwrap() as u32, known.map_type(), "{name}");

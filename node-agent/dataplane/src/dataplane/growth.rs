@@ -2,6 +2,7 @@
 
 use super::{Dataplane, Inner};
 use crate::error::Result;
+use crate::local_backends::LocalBackends;
 use crate::{load, map_scale};
 
 /// What is kept until the maps have grown.
@@ -25,6 +26,7 @@ impl Dataplane {
         growth.has_begun |= map_scale::needs_full_size(entries);
         if growth.has_begun {
             inner.maps = load::grow(&self.pins, &self.config, &mut growth.object, &inner.uplinks)?;
+            inner.local_backends = LocalBackends::open(&self.pins, &inner.maps, inner.services.tables())?;
             inner.policies.reopen(&self.pins)?;
             inner.growth = None;
         }

@@ -24,3 +24,14 @@ pub type Table = HashMap<MapData, Key, Entry>;
 pub fn connections(sandbox: &Sandbox) -> Table {
     Map::HashMap(MapData::from_pin(sandbox.map("CONNTRACK")).unwrap()).try_into().unwrap()
 }
+
+/// Makes all connections older by this many seconds.
+pub fn age(sandbox: &Sandbox, seconds: u32) {
+    let mut table = connections(sandbox);
+    for (key, Entry(mut entry)) in table.iter().collect::<Result<Vec<_>, _>>().unwrap() {
+        entry.last_seen -= seconds;
+        // TCP has a sequence number there.
+        entry.created -= if key.0.proto == skep_abi::proto::TCP { 0 } else { seconds };
+        table.insert(key, Entry(entry), 0).unwrap();
+    }
+}
