@@ -315,12 +315,12 @@ impl CtEntry {
         !activity.is_assured() && activity.idle(now) > if is_answered { 2 } else { 5 }
     }
 
-    /// Sets state and time, as [`Self::touch`].
+    /// Sets the time as [`Self::touch`] does, and the state if a packet has changed it from `old`. Another CPU may have changed it since.
     #[inline(always)]
-    pub const fn set(&mut self, state: u16, now: u32) {
+    pub const fn change(&mut self, old: u16, new: u16, now: u32) {
         self.touch(now);
-        if self.state != state {
-            self.state = state;
+        if new != old {
+            self.state = new;
         }
     }
 

@@ -308,14 +308,15 @@ impl Flow {
         if self.last_seen != now {
             self.last_seen = now;
         }
-        let mut old = self.state;
+        let found = self.state;
+        let mut old = found;
         if has_data && tcp & (tcp_flags::SYN | tcp_flags::FIN) == 0 && has_ended(old) {
             // It may also be a repetition, after which no FIN follows. So it counts as half-closed.
             old = old & !(state::RST | state::SERVER_FIN)
                 | if old & state::FIN == 0 { 0 } else { state::CLIENT_FIN };
         }
         let new = CtEntry::next_state(old, protocol, tcp, sender);
-        if self.state != new {
+        if new != found {
             self.state = new;
         }
     }

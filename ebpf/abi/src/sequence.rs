@@ -47,8 +47,9 @@ pub const fn follow(old: u16, position: &mut u32, span: Span, tcp: u8, sender: S
     }
     let mut new = if is_client { old } else { old & !state::ASKED_AGAIN };
     if tcp & RST != 0 {
-        // An answer to a segment for a closed socket can lag behind a FIN.
-        if !is_new && span.start != *position && old & (state::OPENING | state::FIN) == 0 {
+        // The answer to a segment that has crossed the sender's FIN has the number of that FIN.
+        let has_closed = old & if is_client { state::CLIENT_FIN } else { state::SERVER_FIN } != 0;
+        if !is_new && old & state::OPENING == 0 && position.wrapping_sub(span.start) > has_closed as u32 {
             return old;
         }
         new |= if is_client { state::CLIENT_RST } else { state::SERVER_RST };
@@ -60,6 +61,9 @@ pub const fn follow(old: u16, position: &mut u32, span: Span, tcp: u8, sender: S
         if new & (state::CLIENT_RST | state::SERVER_RST) == own {
             new &= !(state::RST | own);
         }
+    } else if ahead != 0 {
+        // It lies behind what the sender has sent since, so a FIN in it is a stray one.
+        return CtEntry::next_state(new, proto::TCP, tcp & !FIN, sender);
     }
     CtEntry::next_state(new, proto::TCP, tcp, sender)
 }
@@ -118,6 +122,12 @@ mod tests {
     fn stray_fins_close_nothing() {
         let fins = |client, server| after(&[(Client, FIN | ACK, client, 0), (Server, FIN | ACK, server, 0)]);
         assert_eq!((fins(10, 1), fins(10, FAR), fins(FAR, FAR)), (60, 3600, DAY));
+        assert_eq!(fins(0, 1), 3600, "the client has sent data beyond it");
+        let half_closed = |reset| after(&[(Server, FIN | ACK, 1, 0), reset]);
+        assert_eq!(
+            [(Server, RST, 1000, 0), (Server, RST, 0, 0), (Client, RST, 9, 0)].map(half_closed),
+            [3600; 3]
+        );
         assert_eq!(fins(3000, 1), 60, "segments before the FIN were lost");
     }
 

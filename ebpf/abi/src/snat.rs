@@ -4,16 +4,16 @@ use crate::config::{Config, flags};
 use crate::proto;
 
 /// How many of the common ports are tried for a new connection. The verifier walks each iteration; if half of the ports
-/// are in use for one destination, all attempts fail for one connection in 65,536.
-pub const ATTEMPTS: u32 = 16;
+/// are in use for one destination, all attempts fail for one connection in 16 million.
+pub const ATTEMPTS: u32 = 24;
 
 /// The attempts in the node's main range. If they fail, the others use [`MORE_PORTS`], which are most of the ports.
-pub const MAIN_ATTEMPTS: u32 = ATTEMPTS / 4;
+pub const MAIN_ATTEMPTS: u32 = 4;
 
 /// From this attempt on, ports are scarce, and entries without a real exchange yield theirs.
-pub const SCARCE: u32 = ATTEMPTS / 2;
+pub const SCARCE: u32 = ATTEMPTS / 3;
 
-/// Further attempts among the spare ports, which are a sixteenth of the last range. They are for those who do not [`is_hog`].
+/// Further attempts among the spare ports, which are a 32nd of the last range. They are for those who do not [`is_hog`].
 pub const SPARE_ATTEMPTS: u32 = 4;
 
 /// Whether an owner has a large part of the ports for a destination. The failed [`ATTEMPTS`] are a sample of these ports, and it has `own` of
@@ -63,7 +63,7 @@ impl PortRange {
     /// The common ports, and the spare ones. A range of a few ports has only common ones.
     #[inline(always)]
     const fn split(&self) -> (Self, Self) {
-        let (common, spare) = (self.count - self.count / 16, self.count / 16);
+        let (common, spare) = (self.count - self.count / 32, self.count / 32);
         let first = if spare == 0 { self.first } else { self.first + common as u16 };
         (Self { count: common, ..*self }, Self { first, count: spare })
     }
@@ -188,10 +188,10 @@ mod tests {
         };
         let (common, spare) = (MAIN_ATTEMPTS..ATTEMPTS, ATTEMPTS..ATTEMPTS + SPARE_ATTEMPTS);
         for (port, expected) in [
-            (511, [(1, 480), (481, 511)]),
-            (512, [(600, 997), (998, 1023)]),
-            (1023, [(600, 997), (998, 1023)]),
-            (1024, [(7000, 28_562), (28_563, 29_999)]),
+            (511, [(1, 496), (497, 511)]),
+            (512, [(600, 1010), (1011, 1023)]),
+            (1023, [(600, 1010), (1011, 1023)]),
+            (1024, [(7000, 29_281), (29_282, 29_999)]),
         ] {
             let ports = of(&config, port);
             assert_eq!([all(ports, common.clone()), all(ports, spare.clone())], expected);
@@ -208,7 +208,7 @@ mod tests {
             let mut seen = std::collections::BTreeSet::new();
             for attempt in 0..ATTEMPTS {
                 let port = ports.candidate(0xdead_beef, attempt);
-                let range = if attempt < ATTEMPTS / 4 { 61_000..=65_535 } else { later.clone() };
+                let range = if attempt < MAIN_ATTEMPTS { 61_000..=65_535 } else { later.clone() };
                 assert!(range.contains(&port) && has_port(&config, port), "{port}");
                 seen.insert(port);
             }

@@ -1,7 +1,7 @@
 //! Changes of `CONNTRACK` and of the state of its entries. Every entry is counted for its owner.
 
 use aya_ebpf::bindings::{BPF_ANY, BPF_NOEXIST};
-use skep_abi::conntrack::Sender;
+use skep_abi::conntrack::{Sender, state, tcp_flags};
 use skep_abi::{Account, CtEntry, CtKey, Owner, Shared, proto, sequence};
 
 use crate::maps::CONNTRACK;
@@ -98,7 +98,10 @@ pub(crate) unsafe fn record(
     now: u32,
 ) {
     // SAFETY: the caller's promise.
-    unsafe { (*entry).set(next_state(packet, (*entry).state, position, sender), now) };
+    unsafe {
+        let old = (*entry).state;
+        (*entry).change(old, next_state(packet, old, position, sender), now);
+    }
 }
 
 /// Records a packet of a connection that has only this entry, whose key is that of the server's packets.
@@ -111,6 +114,16 @@ pub(crate) unsafe fn record_single(entry: *mut CtEntry, packet: &Packet, sender:
     unsafe {
         let position =
             if sender == Sender::Client { &raw mut (*entry).backend } else { &raw mut (*entry).created };
+        let was_picked_up = (*entry).state & state::PICKED_UP;
         record(entry, position, packet, sender, now);
+        if packet.tcp_flags & tcp_flags::SYN != 0 && (*entry).state & state::OPENING != 0 {
+            // The ports may be used again, and the other way round.
+            let picked_up = match (sender, packet.opens()) {
+                (Sender::Client, true) => 0,
+                (Sender::Server, false) => was_picked_up,
+                _ => state::PICKED_UP,
+            };
+            (*entry).state = (*entry).state & !state::PICKED_UP | picked_up;
+        }
     }
 }

@@ -6,7 +6,7 @@ use aya_ebpf::EbpfContext as _;
 use aya_ebpf::programs::TcContext;
 use skep_abi::config::flags;
 use skep_abi::conntrack::state;
-use skep_abi::{Backend, Config, CtEntry, proto};
+use skep_abi::{Backend, Config, CtEntry};
 
 use crate::balance::{self, SelectedBackend};
 use crate::family::Family;
@@ -96,7 +96,7 @@ fn has_option<F: Family>(ctx: &TcContext, packet: &mut Packet) -> u32 {
 #[inline(never)]
 fn track(ctx: &TcContext, config: &Config, packet: &mut Packet) -> Packed {
     let now = skb::now();
-    if !proto::has_handshake(packet.tuple.proto) && is_tracked(packet, now) != 0 {
+    if is_tracked(packet, now) != 0 {
         return Packed::ok(1);
     }
     let tuple = &mut packet.tuple;

@@ -116,10 +116,7 @@ pub(crate) fn find_backend(
     let origin = if let Ingress::Uplink(origin) = ingress { origin } else { Origin::Cluster };
     let mut chosen = balance::SelectedBackend::default();
     let choice = choose(packet, origin, &mut chosen);
-    if choice != choice::NOT_A_SERVICE
-        && packet.tuple.proto == proto::UDP
-        && own_flows::is_answer(packet, now) != 0
-    {
+    if choice != choice::NOT_A_SERVICE && own_flows::is_answer(ctx, packet, now) != 0 {
         return Packed::ok(0);
     }
     let shares_port = match choice {
@@ -219,7 +216,8 @@ fn existing(packet: &mut Packet, now: u32) -> u32 {
         packet.new_port = (*entry).port;
         packet.other_port = (*entry).other_port;
         packet.key = reply_key(packet, (*entry).other_port_of(packet.tuple.sport));
-        let (mut known, mut unknown) = ((*entry).state, 0);
+        let old = (*entry).state;
+        let (mut known, mut unknown) = (old, 0);
         packet.direct_return = 0;
         match CONNTRACK.get_ptr_mut(&packet.key) {
             Some(reply) if belongs_to(&*reply, packet.key.dport, &packet.tuple) => {
@@ -229,7 +227,11 @@ fn existing(packet: &mut Packet, now: u32) -> u32 {
                     // Replies do not pass this node. A client that continues has received one. When it closes, the
                     // connection must not wait for the server to close, and a SYN may be that of a new one.
                     let is_syn = packet.tcp_flags & tcp_flags::SYN != 0;
-                    known = if is_syn { known & !state::CLIENT_POSITION } else { known | state::REPLIED };
+                    known = if is_syn {
+                        known & !state::CLIENT_POSITION
+                    } else {
+                        known & !state::ASKED_AGAIN | state::REPLIED
+                    };
                     unknown = state::CLIENT_FIN;
                 }
             }
@@ -243,9 +245,20 @@ fn existing(packet: &mut Packet, now: u32) -> u32 {
             }
         }
         let next = conntrack::next_state(packet, known, &raw mut (*entry).created, Sender::Client);
-        (*entry).set(next & !unknown, now);
+        (*entry).change(old, next & !unknown, now);
     }
     1
+}
+
+/// Whether a packet is a SYN for an open connection to a Service. [`existing`] must see it only once.
+#[inline(never)]
+pub(crate) fn asks_again(packet: &mut Packet) -> u32 {
+    if packet.tuple.proto != proto::TCP || !packet.opens() {
+        return 0;
+    }
+    packet.key = packet.tuple.key(CtKind::Service);
+    // SAFETY: as in `existing`.
+    u32::from(unsafe { CONNTRACK.get(&packet.key) }.is_some_and(CtEntry::ignores_syn))
 }
 
 /// Returns 1 for a packet with ports whose connection to a Service has no entry, else 0.
@@ -368,6 +381,10 @@ fn update(packet: &mut Packet, sender: Sender, now: u32) -> bool {
         unsafe {
             if (*forward).expired(tuple.proto, now) {
                 return false;
+            }
+            // A SYN or a datagram may have moved the connection away from this backend.
+            if !(*forward).addr.is(&packet.key.src) || (*forward).port != packet.key.sport {
+                return true;
             }
             if matches!(sender, Sender::Server) && (*forward).is_followed_by(packet.tcp_flags) {
                 conntrack::remove(&client);

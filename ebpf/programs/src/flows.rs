@@ -35,9 +35,8 @@ pub(crate) fn store(packet: &mut Packet, ifindex: u32, was_known: u32) {
     (packet.flow.owner, packet.flow.pad) = (Owner::pod(ifindex), 0);
     let (key, new) = (&packet.flow_key, &packet.flow);
     let account = Account::of(Shared::Flows, new.owner);
-    let kept = if was_known == 0 { None } else { kept(key) };
     if !new.flow.has_ended() {
-        if let Some(flow) = kept {
+        if let Some(flow) = if was_known == 0 { None } else { kept(key) } {
             *flow = new.flow;
             return;
         }
@@ -53,7 +52,10 @@ pub(crate) fn store(packet: &mut Packet, ifindex: u32, was_known: u32) {
     if !unsafe { POLICY_FLOWS.get(key) }.is_some_and(|cached| cached.is(&new.flow)) {
         let _ = POLICY_FLOWS.insert(key, &new.flow, u64::from(BPF_ANY));
     }
-    if kept.is_some() && FLOWS.remove(key).is_ok() {
-        shares::deleted(account);
+    // SAFETY: as in `kept`. An earlier pod with the same address may own it.
+    if let Some(owner) = unsafe { FLOWS.get(key) }.map(|kept| kept.owner)
+        && FLOWS.remove(key).is_ok()
+    {
+        shares::deleted(Account::of(Shared::Flows, owner));
     }
 }

@@ -115,7 +115,7 @@ fn to_pod_address<F: Family>(
         if checks_source && packet.tuple.proto != F::ICMP && !packet.is_later_fragment() {
             stack::require_for_stranger(packet);
         }
-        return Ok(false);
+        return Ok(shared_port::needs_other_port(packet) != 0);
     }
     let has_options = packet.l4 > packet.l3 + F::HEADER_LEN;
     if has_options && direct_return::accept::<F>(ctx, config, packet).unpack()? != 0 {

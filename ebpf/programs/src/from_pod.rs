@@ -126,12 +126,7 @@ fn needs_other_port<F: Family>(ctx: &TcContext, packet: &mut Packet) -> u32 {
     // SAFETY: BPF_F_NO_PREALLOC: an element is freed only after a grace period.
     let sender = unsafe { ENDPOINTS.get(&packet.tuple.src) };
     let is_tracked = sender.is_some_and(|sender| sender.flags & endpoint_flags::TRACKED != 0);
-    u32::from(
-        is_tracked
-            && skb::transport::<F>(ctx, packet)
-            && packet.has_ports()
-            && shared_port::needs_other_port(packet) != 0,
-    )
+    u32::from(is_tracked && skb::transport::<F>(ctx, packet) && shared_port::needs_other_port(packet) != 0)
 }
 
 /// SNAT of a packet that a pod sends to itself through a Service: it would drop one from its own address.

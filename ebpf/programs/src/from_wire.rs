@@ -115,7 +115,7 @@ fn set_destination(ctx: &XdpContext, config: &Config, frame: &mut FrameContext, 
         && snat::find_source(packet, now) != 0;
     frame.is_reply = u8::from(is_reply);
     if frame.is_reply == 0 {
-        if frame.is_external == 0 {
+        if frame.is_external == 0 || dnat::asks_again(packet) != 0 {
             return 0;
         }
         let found =

@@ -1,6 +1,7 @@
-//! Lookup of sockets in the network namespace of a pod or of the node. `ctx` is that of tc or XDP.
+//! Lookup of sockets in the network namespace of a pod or of the node. `ctx` is that of the program.
 
 use core::ffi::c_void;
+use core::ptr::from_ref;
 
 use aya_ebpf::bindings::{BPF_TCP_LISTEN, BPF_TCP_TIME_WAIT};
 use aya_ebpf::helpers::{bpf_sk_lookup_udp, bpf_sk_release, bpf_skc_lookup_tcp};
@@ -33,18 +34,28 @@ pub(crate) const fn is_connected(state: u32) -> bool {
     !matches!(state, 0 | BPF_TCP_LISTEN | BPF_TCP_TIME_WAIT)
 }
 
-#[inline(never)]
+#[inline(always)]
 fn state(ctx: *mut c_void, packets: &CtKey, namespace: u64) -> u32 {
+    match packets.proto {
+        proto::TCP => look_up::<true>(ctx, packets, namespace),
+        proto::UDP => look_up::<false>(ctx, packets, namespace),
+        _ => 0,
+    }
+}
+
+#[inline(never)]
+fn look_up<const IS_TCP: bool>(ctx: *mut c_void, packets: &CtKey, namespace: u64) -> u32 {
     // `struct bpf_sock_tuple`: source, destination, and their ports. For IPv6, the key begins with that.
     let ([a, b], [c, d]) = (packets.sport.to_ne_bytes(), packets.dport.to_ne_bytes());
     let v4 = [packets.src.words[3], packets.dst.words[3], u32::from_ne_bytes([a, b, c, d])];
-    let (ends, size) = if packets.dst.is_v4() { (v4.as_ptr(), 12) } else { (packets.src.words.as_ptr(), 36) };
+    let (ends, size) = if packets.dst.is_v4() { (v4.as_ptr(), 12) } else { (from_ref(packets).cast(), 36) };
     // SAFETY: the helpers read `size` bytes, and return null or a socket, which stays valid until it is released.
     unsafe {
-        let socket = match packets.proto {
-            proto::TCP => bpf_skc_lookup_tcp(ctx, ends.cast_mut().cast(), size, namespace, 0),
-            proto::UDP => return u32::from(has_udp(ctx, ends, size, namespace)),
-            _ => return 0,
+        let ends = ends.cast_mut().cast();
+        let socket = if IS_TCP {
+            bpf_skc_lookup_tcp(ctx, ends, size, namespace, 0)
+        } else {
+            bpf_sk_lookup_udp(ctx, ends, size, namespace, 0)
         };
         if socket.is_null() {
             return 0;
@@ -52,16 +63,5 @@ fn state(ctx: *mut c_void, packets: &CtKey, namespace: u64) -> u32 {
         let state = (*socket).state;
         bpf_sk_release(socket.cast());
         state
-    }
-}
-
-/// # Safety
-/// `ends` must have `size` bytes.
-#[inline(always)]
-unsafe fn has_udp(ctx: *mut c_void, ends: *const u32, size: u32, namespace: u64) -> bool {
-    // SAFETY: as in `state`.
-    unsafe {
-        let socket = bpf_sk_lookup_udp(ctx, ends.cast_mut().cast(), size, namespace, 0);
-        !socket.is_null() && bpf_sk_release(socket.cast()) == 0
     }
 }

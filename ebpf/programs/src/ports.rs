@@ -26,8 +26,8 @@ pub(crate) fn allocate(ctx: *mut c_void, config: &Config, packet: &mut Packet) -
     let Some(mut ports) = Ports::of(config, packet.key.proto, u16::from_be(packet.key.dport)) else {
         return Packed::err(DropReason::NoPort);
     };
-    if packet.key.kind != CtKind::SnatReply as u8 {
-        // A direct connection has the client's own port, and no entry.
+    // A direct connection has the client's own port, and no entry. So may one of the node to a pod that reaches itself.
+    if packet.key.kind != CtKind::SnatReply as u8 || packet.key.src.is(&packet.entry.addr) {
         ports = ports.without_own();
     }
     // The verifier does not track values in maps, so it checks each attempt once.
@@ -59,16 +59,25 @@ fn try_port(ctx: *mut c_void, config: &Config, packet: &mut Packet, random: u32,
     // SAFETY: a concurrent write can only renew the time of the element, which then is alive.
     let other = unsafe { CONNTRACK.get(&*key) };
     if let Some(other) = other {
+        let may_displace = attempt >= SCARCE && (other.owner == reply.owner || packet.own_ports == 0);
         // For Services, the forward entry says whether a connection is alive.
         let is_free = is_snat
             && (other.releases_port(reply.last_seen)
-                || attempt >= SCARCE && other.yields_port(key.proto, reply.last_seen));
+                || may_displace && other.yields_port(key.proto, reply.last_seen));
         if !is_free {
             packet.own_ports += u32::from(attempt < ATTEMPTS && other.owner == reply.owner);
             return Packed::ok(0);
         }
     }
-    if is_snat && !proto::is_icmp(key.proto) && is_contested(config, port) && is_of_node(ctx, packet) != 0 {
+    let is_taken = if is_snat {
+        // A port that the client has chosen may be that of a socket on the node.
+        !proto::is_icmp(key.proto)
+            && (port == u16::from_be(reply.port) || is_contested(config, port))
+            && is_of_node(ctx, packet) != 0
+    } else {
+        key.dport == reply.other_port || is_direct(ctx, packet) != 0
+    };
+    if is_taken {
         return Packed::ok(0);
     }
     let (key, reply) = (&packet.key, &packet.entry);
@@ -92,4 +101,13 @@ fn is_of_node(ctx: *mut c_void, packet: &Packet) -> u32 {
     u32::from(
         balance::service_at(&key.dst, key.dport, key.proto) != 0 || local_socket::of_node(ctx, key) != 0,
     )
+}
+
+/// Returns 1 if the client has a direct connection whose answers have [`Packet::key`], else 0.
+#[inline(never)]
+fn is_direct(ctx: *mut c_void, packet: &mut Packet) -> u32 {
+    let kind = core::mem::replace(&mut packet.key.kind, CtKind::Direct as u8);
+    let has_entry = CONNTRACK.get_ptr(&packet.key).is_some();
+    packet.key.kind = kind;
+    u32::from(has_entry || local_socket::of_pod(ctx, &packet.key) != 0)
 }

@@ -52,9 +52,15 @@ pub(crate) fn with_service_connection(packet: &mut Packet) -> u32 {
     u32::from(other.is_some_and(|other| !other.is_over() && (other.service != 0 || other.other_port != 0)))
 }
 
-/// Returns 1 if a packet to a pod's own address needs another source port, else 0.
+/// Returns 1 if a packet to a pod's own address needs another source port, or may be an ICMP error about such a connection. Else 0.
 #[inline(never)]
 pub(crate) fn needs_other_port(packet: &mut Packet) -> u32 {
+    if !packet.has_ports() {
+        return u32::from(proto::is_icmp(packet.tuple.proto) && !packet.is_later_fragment());
+    }
     packet.key = packet.tuple.key(CtKind::Service);
-    u32::from(CONNTRACK.get_ptr(&packet.key).is_some() || with_service_connection(packet) != 0)
+    // SAFETY: BPF_F_NO_PREALLOC: an element is freed only after a grace period.
+    let is_moved =
+        unsafe { CONNTRACK.get(&packet.key) }.is_some_and(|it| !it.expired(packet.key.proto, skb::now()));
+    u32::from(is_moved || with_service_connection(packet) != 0)
 }

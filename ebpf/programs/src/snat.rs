@@ -63,9 +63,9 @@ pub(crate) fn existing_port(packet: &mut Packet, now: u32) -> u32 {
         // SAFETY: as above; both directions may write times and bits, and either value is right.
         Some(reply) if unsafe { (*reply).addr.is(&tuple.src) && (*reply).port == tuple.sport } => unsafe {
             (*entry).touch(now);
-            let next =
-                conntrack::next_state(packet, (*reply).state, &raw mut (*entry).created, Sender::Client);
-            (*reply).set(next & !state::BY_STACK | path(packet), now);
+            let old = (*reply).state;
+            let next = conntrack::next_state(packet, old, &raw mut (*entry).created, Sender::Client);
+            (*reply).change(old, next & !state::BY_STACK | path(packet), now);
             u32::from(port)
         },
         Some(_) => 0,
@@ -133,7 +133,8 @@ pub(crate) fn unsnat_reply<F: Family>(ctx: &TcContext, config: &Config, packet: 
     if !packet.has_ports() {
         return icmp_error::inbound::<F>(ctx, packet, CtKind::SnatReply);
     }
-    if !ports::is_snat_port(config, packet.tuple.proto, packet.tuple.dport) {
+    let is_ping = packet.tuple.is_echo() && packet.tuple.icmp_type != F::ECHO_REPLY;
+    if is_ping || !ports::is_snat_port(config, packet.tuple.proto, packet.tuple.dport) {
         return Packed::ok(0);
     }
     let now = skb::now();

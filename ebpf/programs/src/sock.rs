@@ -13,7 +13,7 @@ use skep_abi::socket::frontend_flags;
 use skep_abi::{Addr, AffinityKey, Frontend, SocketPeer, proto};
 
 use crate::balance::{self, SelectedBackend, Selection};
-use crate::{drops, edge, maps, record, remote, socket_peers};
+use crate::{drops, edge, maps, own_flows, record, remote, socket_peers};
 
 /// Hook result: the call continues.
 pub(crate) const ALLOW: i32 = 1;
@@ -105,11 +105,17 @@ pub(crate) fn is_connected(ctx: &SockAddrContext) -> bool {
     unsafe { (*(*ctx.sock_addr).__bindgen_anon_1.sk).state == BPF_TCP_ESTABLISHED }
 }
 
-/// Whether a socket has its port already.
+/// The socket's own port, in network byte order; zero if it has none yet.
 #[inline(always)]
-fn is_bound(ctx: &SockAddrContext) -> bool {
+fn own_port(ctx: &SockAddrContext) -> u16 {
     // SAFETY: as above.
-    unsafe { (*(*ctx.sock_addr).__bindgen_anon_1.sk).src_port != 0 }
+    (unsafe { (*(*ctx.sock_addr).__bindgen_anon_1.sk).src_port } as u16).to_be()
+}
+
+/// Whether the socket is in the node's network namespace.
+#[inline(always)]
+fn is_of_node(ctx: &SockAddrContext) -> bool {
+    maps::config().is_some_and(|config| config.netns_cookie != 0 && netns(ctx) == config.netns_cookie)
 }
 
 /// The client of a socket call.
@@ -237,12 +243,16 @@ mod selected {
 pub(crate) fn translate(ctx: &SockAddrContext, family: Family, call: &Call) -> i32 {
     let (is_udp, mut chosen) = (call.protocol == proto::UDP, SelectedBackend::default());
     if !is_udp || find_kept(ctx, call, &mut chosen) == 0 {
-        match select(ctx, call, &mut chosen) {
+        let found = select(ctx, call, &mut chosen);
+        if found != selected::NOTHING && is_udp && is_local_answer(ctx, call) != 0 {
+            return ALLOW;
+        }
+        match found {
             selected::BACKEND => {}
             selected::REFUSAL => return refuse(ctx, &call.addr, call.port, call.protocol),
             _ => {
                 if is_udp && !call.is_to_peer {
-                    socket_peers::note_use(cookie(ctx), &call.addr, call.port, &call.addr, call.port);
+                    note_datagram(ctx, call, &call.addr, call.port);
                 }
                 return ALLOW;
             }
@@ -255,10 +265,31 @@ pub(crate) fn translate(ctx: &SockAddrContext, family: Family, call: &Call) -> i
     }
     let backend = &chosen.backend;
     if is_udp {
-        socket_peers::note_use(cookie(ctx), &backend.addr, backend.port, &call.addr, call.port);
+        note_datagram(ctx, call, &backend.addr, backend.port);
     }
     write(ctx, family, &backend.addr, backend.port);
     ALLOW
+}
+
+/// Prepares for the answers to a UDP call that goes to this address.
+#[inline(never)]
+fn note_datagram(ctx: &SockAddrContext, call: &Call, to: &Addr, port: u16) {
+    socket_peers::note_use(cookie(ctx), to, port, &call.addr, call.port);
+    if is_of_node(ctx) {
+        own_flows::track_local(own_port(ctx), to, port);
+    }
+}
+
+/// Returns 1 if a server on the node answers a socket of the node whose port is that of a front end, else 0.
+#[inline(never)]
+fn is_local_answer(ctx: &SockAddrContext, call: &Call) -> u32 {
+    if !is_of_node(ctx) {
+        return 0;
+    }
+    // SAFETY: as in `is_connected`.
+    let bound = unsafe { (*(*ctx.sock_addr).__bindgen_anon_1.sk).src_ip4 };
+    let from = if bound != 0 && call.addr.is_v4() { Addr::v4(bound) } else { call.addr };
+    own_flows::is_local_answer(ctx.as_ptr(), &from, own_port(ctx), &call.addr, call.port)
 }
 
 /// Sets the backend that a UDP socket has used for this destination. Returns 0 if it needs another one.
@@ -287,9 +318,8 @@ fn keep(ctx: &SockAddrContext, call: &Call, chosen: &SelectedBackend) {
 /// [`balance::select_backend`] with a stack frame of its own. Loopback addresses in a pod are the pod's own.
 #[inline(never)]
 fn select(ctx: &SockAddrContext, call: &Call, chosen: &mut SelectedBackend) -> u32 {
-    let node_netns = maps::config().map_or(0, |config| config.netns_cookie);
     let loopback = call.addr.as_v4().is_some_and(is_loopback);
-    let of_node = node_netns != 0 && netns(ctx) == node_netns;
+    let of_node = is_of_node(ctx);
     if loopback && !of_node {
         return selected::NOTHING;
     }
@@ -298,7 +328,7 @@ fn select(ctx: &SockAddrContext, call: &Call, chosen: &mut SelectedBackend) -> u
     let is_left_to_tc = if call.protocol == proto::UDP {
         call.port != DNS_PORT || maps::config().is_some_and(|config| config.flags & flags::UDP_BY_PACKET != 0)
     } else {
-        is_bound(ctx)
+        own_port(ctx) != 0
     };
     let client = Client { ctx, of_node, v4: call.addr.is_v4(), is_left_to_tc };
     match balance::select_backend(&call.addr, call.port, call.protocol, &client) {

@@ -9,7 +9,7 @@ use skep_abi::neighbor::MacAddr;
 use skep_abi::packet::{ETH_LEN, is_vlan};
 use skep_abi::pod::{DIR_RX, endpoint_flags};
 use skep_abi::policy::Opener;
-use skep_abi::{Config, DropReason, LocalEndpoint, config::flags, proto};
+use skep_abi::{Config, DropReason, LocalEndpoint, config::flags};
 
 use crate::family::Family;
 use crate::ipv4::V4;
@@ -49,11 +49,7 @@ fn to_pod<F: Family>(ctx: &TcContext, ifindex: u32, packet: &mut Packet) -> Resu
     if policy::is_isolated(endpoint, ifindex) {
         policy::check::<F>(ctx, packet, ifindex, Opener::Peer).unpack()?;
     }
-    if packet.tuple.proto == proto::UDP
-        && skb::ingress_ifindex(ctx) == 0
-        && skb::transport::<F>(ctx, packet)
-        && packet.has_ports()
-    {
+    if skb::ingress_ifindex(ctx) == 0 && skb::transport::<F>(ctx, packet) && packet.has_ports() {
         own_flows::track(packet);
     }
     if let Some(config) = config() {

@@ -62,8 +62,8 @@ fn by_socket(ctx: &TcContext, packet: &mut Packet, ifindex: u32) -> u32 {
     let (flow, key) = (&packet.flow_key, &mut packet.key);
     *key = CtKey::new(CtKind::Direct, flow.peer, flow.pod, flow.peer_port, flow.pod_port, flow.proto);
     match local_socket::of_pod(ctx.as_ptr(), key) {
-        // The proxy of a service mesh accepts connections at a port of its own.
-        0 | BPF_TCP_LISTEN if PACKET_CLIENTS.get_ptr(netns_cookie(ifindex)).is_some() => PEER,
+        // The proxy of a service mesh accepts the server's connections at a port of its own.
+        BPF_TCP_LISTEN if PACKET_CLIENTS.get_ptr(netns_cookie(ifindex)).is_some() => PEER,
         0 | BPF_TCP_LISTEN => UNKNOWN,
         BPF_TCP_SYN_SENT => POD,
         BPF_TCP_SYN_RECV | BPF_TCP_NEW_SYN_RECV => PEER,

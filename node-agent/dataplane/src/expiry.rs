@@ -36,6 +36,8 @@ pub(crate) enum Removal {
     NearlyFull,
     /// Entries that were idle for this many seconds, whatever their state.
     Idle(u32),
+    /// The same, for an owner that is gone.
+    Abandoned(u32),
     /// Also entries of closed connections.
     Ended,
 }
@@ -61,6 +63,11 @@ fn changes_destination(key: &CtKey) -> Option<bool> {
     } else {
         None
     }
+}
+
+/// Whether the entry is the one with the state of its connection.
+pub(crate) fn has_state(key: &CtKey) -> bool {
+    changes_destination(key) != Some(false)
 }
 
 /// The key of the other direction's entry.
@@ -98,8 +105,10 @@ pub(crate) fn is_due(activity: &Activity, now: u32, removal: Removal) -> bool {
         Removal::NearlyFull if is_ending || !activity.is_assured() => HANDSHAKE,
         Removal::NearlyFull if is_half_closed(activity.state) => HALF_CLOSED,
         Removal::NearlyFull => ESTABLISHED,
-        Removal::Idle(seconds) if is_ending || !activity.is_assured() => seconds.min(HANDSHAKE),
-        Removal::Idle(seconds) => seconds,
+        Removal::Idle(seconds) | Removal::Abandoned(seconds) if is_ending || !activity.is_assured() => {
+            seconds.min(HANDSHAKE)
+        }
+        Removal::Idle(seconds) | Removal::Abandoned(seconds) => seconds,
         Removal::Ended if has_ended(activity.state) => 0,
         // Datagrams have no end, and with direct server return the programs do not see the server close.
         Removal::Ended if is_ending || !proto::has_handshake(activity.protocol) => SILENCE,
@@ -118,10 +127,7 @@ pub(crate) fn verdict<E>(
     other: impl FnOnce(&CtKey) -> Result<Option<CtEntry>, E>,
 ) -> Result<Verdict, E> {
     let decides = changes_destination(key) == Some(true);
-    let applies = match removal {
-        Removal::Ended => decides,
-        _ => changes_destination(key) != Some(false),
-    };
+    let applies = if removal == Removal::Ended { decides } else { has_state(key) };
     if !is_due(&entry.activity(key.proto), now, if applies { removal } else { Removal::Expired }) {
         return Ok(Verdict::Keep);
     }

@@ -8,6 +8,7 @@
 //! All methods block, for a few system calls at most, and do not sleep. Call them from async tasks, except
 //! [`Dataplane::open`] and [`Dataplane::open_connections`] (tens of milliseconds), which need a blocking thread.
 
+mod accepted;
 mod attach;
 mod batch;
 mod cleaner;

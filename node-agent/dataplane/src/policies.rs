@@ -49,6 +49,11 @@ impl Policies {
         self.room
     }
 
+    /// Whether policies apply to the pod of an interface now.
+    pub(crate) fn isolates(&self, ifindex: u32) -> Result<bool> {
+        Ok(self.maps.pod(ifindex)?.is_some_and(|policies| policies.is_isolated()))
+    }
+
     /// See [`crate::Dataplane::sync_policies`].
     pub(crate) fn sync(
         &mut self,

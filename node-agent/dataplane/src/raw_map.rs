@@ -188,3 +188,12 @@ pub(crate) fn remove_unchanged<K: Plain, V: Plain>(
     let is_same = get::<K, V>(map, name, key)?.is_some_and(|fresh| bytes_of(&fresh) == bytes_of(value));
     Ok(is_same && remove(map, name, key)?)
 }
+
+/// Adds an entry, unless its key exists or the map is full.
+pub(crate) fn add<K: Plain, V: Plain>(map: BorrowedFd<'_>, name: &str, key: &K, value: &V) -> Result<()> {
+    const NO_EXIST: u64 = 1;
+    match sys::update(map, bytes_of(key), bytes_of(value), NO_EXIST) {
+        Err(error) if matches!(error.raw_os_error(), Some(libc::EEXIST | libc::E2BIG)) => Ok(()),
+        result => result.map_err(syscall("BPF_MAP_UPDATE_ELEM", name)),
+    }
+}

@@ -8,7 +8,7 @@ use std::os::fd::AsFd as _;
 use skep_abi::socket::frontend_flags::{CONVERTED, UDP};
 use skep_abi::{
     Addr, Affinity, AffinityKey, Backend, Frontend, Owner, Plain, PodRecord, Shared, SocketKey, SocketPeer,
-    bytes_of, proto,
+    proto,
 };
 
 use crate::batch::{self, read};
@@ -18,7 +18,7 @@ use crate::raw_map::{RawMap, remove_unchanged};
 use crate::shares::Accounts;
 use crate::sock_diag::SockDiag;
 use crate::socket_sweep::Places;
-use crate::{namespaces, sys};
+use crate::{namespaces, raw_map};
 
 /// The longest session affinity that the API accepts, in seconds.
 const LONGEST_AFFINITY: u32 = 86_400;
@@ -36,15 +36,8 @@ fn old_entries(pins: &Pins, name: &'static str) -> Result<Vec<(Vec<u8>, Vec<u8>)
 
 /// Adds the entries that a table lacks, as far as they fit. The cleaner counts them in its first pass.
 fn add<K: Plain, V: Plain>(pins: &Pins, table: Shared, entries: &[(K, V)]) -> Result<()> {
-    const NO_EXIST: u64 = 1;
     let Some(map) = open_pin(&pins.map(table.map()))? else { return Ok(()) };
-    for (key, value) in entries {
-        match sys::update(map.as_fd(), bytes_of(key), bytes_of(value), NO_EXIST) {
-            Err(error) if matches!(error.raw_os_error(), Some(libc::EEXIST | libc::E2BIG)) => {}
-            result => result.map_err(syscall("BPF_MAP_UPDATE_ELEM", table.map()))?,
-        }
-    }
-    Ok(())
+    entries.iter().try_for_each(|(key, value)| raw_map::add(map.as_fd(), table.map(), key, value))
 }
 
 /// Converts what the old maps have now, if they are pinned. Call it before and after the programs are replaced.

@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use skep_abi::socket::frontend_flags::SUPERSEDED;
 use skep_abi::{Addr, SocketKey, SocketPeer, proto};
 
 use crate::error::Result;
@@ -176,7 +177,9 @@ impl State {
         let (mut stale, mut udp) = (HashMap::new(), HashMap::new());
         batch::for_each::<SocketKey, SocketPeer>(pins, "SOCKETS", |key, found| {
             let (peer, frontend) = (Peer::of(key.cookie, found), &found.frontend);
-            if is_stale(&peer, frontend, endpoints) {
+            if frontend.flags & SUPERSEDED != 0 {
+                // The socket reaches this backend by another address now.
+            } else if is_stale(&peer, frontend, endpoints) {
                 stale.insert(peer.as_listed(frontend), *frontend);
             } else if peer.protocol == proto::UDP && self.has_exclusions {
                 udp.insert(peer, *frontend);

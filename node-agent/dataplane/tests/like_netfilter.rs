@@ -35,7 +35,8 @@ fn privileged_source_ports_stay_privileged() {
         let _server = TcpListener::bind((p.node, 22)).unwrap();
         let port = outbound(sandbox, &node, &mount(p.pod_a, 22)).ports().0;
         assert!(port < 512 && port != 22, "a pod gets no connections to the node's server");
-        let forwarded = inbound(sandbox, &node, &Packet::tcp(Ip::new(p.outside, p.node), 841, NODE_PORT, SYN));
+        let forwarded =
+            inbound(sandbox, &node, &Packet::tcp(Ip::new(p.outside, p.node), 841, NODE_PORT, SYN));
         assert_eq!(outbound(sandbox, &node, &forwarded).ports(), (841, 8080));
     });
 }
@@ -77,7 +78,11 @@ fn answers_to_the_node_are_not_taken_by_a_front_end_with_the_same_port() {
         }
         run(sandbox, "skep_to_pod", node.a, &ask(p.pod_a));
         assert_eq!(run(sandbox, "skep_from_pod", node.a, &ask(p.pod_a).answer()).1.dst(), p.node);
-        assert_eq!(inbound(sandbox, &node, &ask(p.neighbor).answer()).dst(), p.pod_b, "nobody has asked that one");
+        assert_eq!(
+            inbound(sandbox, &node, &ask(p.neighbor).answer()).dst(),
+            p.pod_b,
+            "nobody has asked that one"
+        );
     });
 }
 
@@ -126,7 +131,6 @@ fn one_source_port_reaches_a_pod_at_several_addresses() {
         let node = world::node(sandbox, p, TcMode::Probe);
         world::far_pod(&node, p);
         node.dataplane.add_namespace(node.veths[0], &node.pods[0].path()).unwrap();
-        sandbox.enter_cgroup();
         let other = match p.vip {
             IpAddr::V4(ip) => IpAddr::V4((ip.to_bits() + 1).into()),
             IpAddr::V6(ip) => IpAddr::V6((ip.to_bits() + 1).into()),
@@ -135,15 +139,30 @@ fn one_source_port_reaches_a_pod_at_several_addresses() {
             let port = world::service(p, protocol, &[p.pods[1]]).services[0].ports[0].clone();
             skep_dataplane::PortSpec { name: format!("{protocol:?}"), ..port }
         });
-        let first = ServiceSpec { name: "a".into(), cluster_ips: vec![p.vip], ports: ports.to_vec(), ..ServiceSpec::default() };
+        let first = ServiceSpec {
+            name: "a".into(),
+            cluster_ips: vec![p.vip],
+            ports: ports.to_vec(),
+            ..ServiceSpec::default()
+        };
         let mut second = ServiceSpec { name: "b".into(), cluster_ips: vec![other], ..first.clone() };
         second.ports.iter_mut().for_each(|port| port.node_port = None);
         node.dataplane.sync_services(&ServiceView::from_iter([first, second])).unwrap();
         let at = SocketAddr::new(p.pods[1], 8080);
-        let (listener, server) = node.pods[1].run(move || (TcpListener::bind(at).unwrap(), UdpSocket::bind(at).unwrap()));
+        let (listener, server) =
+            node.pods[1].run(move || (TcpListener::bind(at).unwrap(), UdpSocket::bind(at).unwrap()));
         server.set_read_timeout(WAIT).unwrap();
-        let (node_port, services) = (SocketAddr::new(p.node, NODE_PORT), [p.vip, other].map(|ip| SocketAddr::new(ip, 80)));
-        for (client, port, targets) in [(&node.world, 5060, [node_port, at]), (&node.world, 5061, [at, node_port]), (&node.pods[0], 5060, services)] {
+        let (node_port, services) =
+            (SocketAddr::new(p.node, NODE_PORT), [p.vip, other].map(|ip| SocketAddr::new(ip, 80)));
+        for (client, port, targets) in [
+            (&node.world, 5060, [node_port, at]),
+            (&node.world, 5061, [at, node_port]),
+            (&node.pods[0], 5060, services),
+        ] {
+            if targets == services {
+                // The hooks see the sockets of pods, but not those of the external machine.
+                sandbox.enter_cgroup();
+            }
             let from = SocketAddr::new(p.any, port);
             let connect = move |to: SocketAddr| {
                 let socket = Socket::new(Domain::for_address(to), Type::STREAM, None).unwrap();
@@ -160,8 +179,10 @@ fn one_source_port_reaches_a_pod_at_several_addresses() {
             }
             let socket = client.run(move || UdpSocket::bind(from).unwrap());
             socket.set_read_timeout(WAIT).unwrap();
-            let seen = targets.map(|to| socket.send_to(b"?", to).and_then(|_| server.recv_from(&mut [0])).unwrap().1);
-            let sources = seen.map(|to| server.send_to(b"!", to).and_then(|_| socket.recv_from(&mut [0])).unwrap().1);
+            let seen = targets
+                .map(|to| socket.send_to(b"?", to).and_then(|_| server.recv_from(&mut [0])).unwrap().1);
+            let sources =
+                seen.map(|to| server.send_to(b"!", to).and_then(|_| socket.recv_from(&mut [0])).unwrap().1);
             assert_eq!(sources, targets);
         }
     });

@@ -57,7 +57,8 @@ fn one_pod_gets_nearly_all_connections_and_is_the_only_one_without_room() {
         shrink(sandbox, Shared::Connections);
         let (to_net, from_net) = (program(sandbox, "skep_to_net"), program(sandbox, "skep_from_net"));
         let ask = |pod, port| {
-            let (verdict, out) = run_program(&to_net, node.uplink, &Packet::udp(Ip::new(pod, p.outside), 5000, port, true));
+            let (verdict, out) =
+                run_program(&to_net, node.uplink, &Packet::udp(Ip::new(pod, p.outside), 5000, port, true));
             (verdict != DROP).then(|| out.answer())
         };
         let is_answered = |answer: Packet| run_program(&from_net, node.uplink, &answer).1.dst() != p.node;
@@ -66,9 +67,15 @@ fn one_pod_gets_nearly_all_connections_and_is_the_only_one_without_room() {
 
         let slow = ask(p.pod_b, 53).expect("another pod reaches the outside");
         let syn = |to, port| Packet::tcp(Ip::new(p.outside, to), 40_000 + port, port, SYN);
-        assert_eq!(inbound(sandbox, &node, &Packet::tcp(Ip::new(p.outside, p.node), 9000, NODE_PORT, SYN)).dst(), p.pod_b);
+        assert_eq!(
+            inbound(sandbox, &node, &Packet::tcp(Ip::new(p.outside, p.node), 9000, NODE_PORT, SYN)).dst(),
+            p.pod_b
+        );
         inbound(sandbox, &node, &syn(p.pod_b, 8080));
-        assert_eq!(excesses(&node.dataplane), [(Lack::Room(Shared::Connections), "pod default/a".to_owned())]);
+        assert_eq!(
+            excesses(&node.dataplane),
+            [(Lack::Room(Shared::Connections), "pod default/a".to_owned())]
+        );
 
         age(sandbox, 3);
         clean(&node.dataplane);
@@ -85,9 +92,16 @@ fn a_flood_at_a_node_port_costs_only_its_service() {
         shrink(sandbox, Shared::Connections);
         let from_net = program(sandbox, "skep_from_net");
         for port in 1..SIZE as u16 {
-            run_program(&from_net, node.uplink, &Packet::tcp(Ip::new(p.outside, p.node), port, NODE_PORT, SYN));
+            run_program(
+                &from_net,
+                node.uplink,
+                &Packet::tcp(Ip::new(p.outside, p.node), port, NODE_PORT, SYN),
+            );
         }
-        assert_eq!(excesses(&node.dataplane), [(Lack::Room(Shared::Connections), "Service default/web".to_owned())]);
+        assert_eq!(
+            excesses(&node.dataplane),
+            [(Lack::Room(Shared::Connections), "Service default/web".to_owned())]
+        );
         outbound(sandbox, &node, &Packet::tcp(Ip::new(p.pod_b, p.outside), 40_000, 443, SYN));
     });
 }
@@ -99,14 +113,22 @@ fn idle_connections_of_the_largest_pod_make_room_for_a_smaller_one() {
         shrink(sandbox, Shared::Connections);
         let (to_net, from_net) = (program(sandbox, "skep_to_net"), program(sandbox, "skep_from_net"));
         let connects = |pod, port| {
-            let send = |flags| run_program(&to_net, node.uplink, &Packet::tcp(Ip::new(pod, p.outside), 5000, port, flags));
+            let send = |flags| {
+                run_program(&to_net, node.uplink, &Packet::tcp(Ip::new(pod, p.outside), 5000, port, flags))
+            };
             let (verdict, out) = send(SYN);
-            verdict != DROP && run_program(&from_net, node.uplink, &out.answer()).0 != DROP && send(ACK).0 != DROP
+            verdict != DROP
+                && run_program(&from_net, node.uplink, &out.answer()).0 != DROP
+                && send(ACK).0 != DROP
         };
         assert!((1..SIZE as u16).any(|port| !connects(p.pod_a, port)));
         age(sandbox, 10);
         clean(&node.dataplane);
-        assert_eq!(entries(&node.dataplane, "CONNTRACK"), u64::from(SIZE / 16 * 15), "nobody else needs the room");
+        assert_eq!(
+            entries(&node.dataplane, "CONNTRACK"),
+            u64::from(SIZE / 16 * 15),
+            "nobody else needs the room"
+        );
         let mut wanted = 1..=100;
         for _ in 0..20 {
             while wanted.clone().next().is_some_and(|port| connects(p.pod_b, port)) {
@@ -115,7 +137,8 @@ fn idle_connections_of_the_largest_pod_make_room_for_a_smaller_one() {
             clean(&node.dataplane);
         }
         assert!(wanted.is_empty(), "{wanted:?}");
-        let evicted = excesses(&node.dataplane).into_iter().filter(|(lack, _)| matches!(lack, Lack::Evicted(_)));
+        let evicted =
+            excesses(&node.dataplane).into_iter().filter(|(lack, _)| matches!(lack, Lack::Evicted(_)));
         assert_eq!(evicted.map(|(_, owner)| owner).collect::<Vec<_>>(), ["pod default/a"]);
     });
 }
@@ -126,17 +149,23 @@ fn one_pod_leaves_ports_to_a_destination_for_others() {
         let node = Node::new(sandbox);
         set_snat_ports(sandbox, &(61_000..=61_511));
         let (to_net, from_net) = (program(sandbox, "skep_to_net"), program(sandbox, "skep_from_net"));
-        let send = |pod, port| run_program(&to_net, node.uplink, &Packet::udp(Ip::new(pod, p.outside), port, 53, true));
-        // With one of 480 ports left, 16 attempts fail 1,000 times once in 10^14 runs.
-        let answers: Vec<_> = (2000..4000).map(|port| send(p.pod_a, port)).filter(|(verdict, _)| *verdict != DROP).collect();
-        assert_eq!(answers.len(), 512 / 16 * 15);
+        let send = |pod, port| {
+            run_program(&to_net, node.uplink, &Packet::udp(Ip::new(pod, p.outside), port, 53, true))
+        };
+        // With one of 496 ports left, 24 attempts fail 1,000 times once in 10^21 runs.
+        let answers: Vec<_> =
+            (2000..4000).map(|port| send(p.pod_a, port)).filter(|(verdict, _)| *verdict != DROP).collect();
+        assert_eq!(answers.len(), 512 / 32 * 31);
         assert_eq!(excesses(&node.dataplane), [(Lack::Port, "pod default/a".to_owned())]);
         let ports = (2000..2200).map(|port| send(p.pod_b, port)).filter(|(verdict, _)| *verdict != DROP);
-        assert_eq!(ports.count(), 512 / 16);
+        assert_eq!(ports.count(), 512 / 32);
 
         answers.iter().for_each(|(_, out)| drop(run_program(&from_net, node.uplink, &out.answer())));
         age(sandbox, 3);
-        assert!((5000..5020).all(|port| send(p.pod_a, port).0 != DROP), "answered requests yield their ports");
+        assert!(
+            (5000..5020).all(|port| send(p.pod_a, port).0 != DROP),
+            "answered requests yield their ports"
+        );
     });
 }
 
@@ -144,15 +173,23 @@ fn one_pod_leaves_ports_to_a_destination_for_others() {
 fn flows_outlast_the_connections_of_a_neighbor_and_end_with_their_own() {
     preloaded(|sandbox| {
         let (node, p) = (Node::new(sandbox), &common::node::V4);
-        let policies = |ingress: &[Rule]| Policies::of(&node.dataplane).pod(node.a, Some(&[]), None).pod(node.b, Some(ingress), None);
+        let policies = |ingress: &[Rule]| {
+            Policies::of(&node.dataplane).pod(node.a, Some(&[]), None).pod(node.b, Some(ingress), None)
+        };
         enforce(&node.dataplane, &policies(&[all(ANY_CLASS)]));
         shrink(sandbox, Shared::Flows);
         let request = |port, flags| Packet::tcp(Ip::new(p.elsewhere, p.pod_b), port, 50_051, flags);
         let reply = |port, flags| Packet::tcp(Ip::new(p.pod_b, p.elsewhere), 50_051, port, flags);
         for port in [1500, 1501] {
-            assert!(received(sandbox, node.b, &request(port, SYN)) && sent(sandbox, node.b, &reply(port, SYN | ACK)));
+            assert!(
+                received(sandbox, node.b, &request(port, SYN))
+                    && sent(sandbox, node.b, &reply(port, SYN | ACK))
+            );
         }
-        assert!(received(sandbox, node.b, &request(1501, FIN | ACK)) && sent(sandbox, node.b, &reply(1501, FIN | ACK)));
+        assert!(
+            received(sandbox, node.b, &request(1501, FIN | ACK))
+                && sent(sandbox, node.b, &reply(1501, FIN | ACK))
+        );
         assert_eq!(entries(&node.dataplane, "FLOWS"), 1, "the closed connection is only in the cache");
 
         let from_pod = program(sandbox, "skep_from_pod");
@@ -182,7 +219,10 @@ fn the_rules_for_its_opener_decide_on_a_connection_whatever_its_ports() {
                 enforce(&node.dataplane, &closed());
                 let at = SocketAddr::new(p.pods[1], to);
                 let listener = node.pods[1].run(move || TcpListener::bind(at).unwrap());
-                let from = SocketAddr::new(p.pods[0], from + 10 * (2 * pod as u16 + u16::from(is_first_sender_client)));
+                let from = SocketAddr::new(
+                    p.pods[0],
+                    from + 10 * (2 * pod as u16 + u16::from(is_first_sender_client)),
+                );
                 let client = node.pods[0].run(move || {
                     let socket = Socket::new(Domain::for_address(at), Type::STREAM, None).unwrap();
                     socket.bind(&from.into()).unwrap();
@@ -190,11 +230,13 @@ fn the_rules_for_its_opener_decide_on_a_connection_whatever_its_ports() {
                     TcpStream::from(socket)
                 });
                 let server = listener.accept().unwrap().0;
-                let (mut first, mut second) = if is_first_sender_client { (client, server) } else { (server, client) };
+                let (mut first, mut second) =
+                    if is_first_sender_client { (client, server) } else { (server, client) };
                 second.set_read_timeout(WAIT).unwrap();
                 // Pod 0 is the client, so only its egress matters, and only the ingress of pod 1.
                 let deny = |ingress: bool| {
-                    let (ingress, egress) = if ingress { (Some(&[][..]), None) } else { (None, Some(&[][..])) };
+                    let (ingress, egress) =
+                        if ingress { (Some(&[][..]), None) } else { (None, Some(&[][..])) };
                     enforce(&node.dataplane, &closed().pod(node.veths[pod], ingress, egress));
                     forget_connections(sandbox);
                 };
@@ -212,6 +254,27 @@ fn the_rules_for_its_opener_decide_on_a_connection_whatever_its_ports() {
                 Socket::from(first).set_linger(Some(std::time::Duration::ZERO)).unwrap();
             }
         }
+    });
+}
+
+#[test]
+fn the_first_policy_ends_a_connection_whose_listener_is_closed() {
+    world::both(|sandbox, p| {
+        let node = world::node(sandbox, p, TcMode::Probe);
+        node.dataplane.add_namespace(node.veths[1], &node.pods[1].path()).unwrap();
+        let [(mut client, mut accepted), (mut opened, mut server)] = [(0, 1), (1, 0)].map(|(from, to)| {
+            let at = SocketAddr::new(p.pods[to], 8080);
+            let listener = node.pods[to].run(move || TcpListener::bind(at).unwrap());
+            (node.pods[from].run(move || TcpStream::connect(at).unwrap()), listener.accept().unwrap().0)
+        });
+        enforce(&node.dataplane, &Policies::of(&node.dataplane).pod(node.veths[1], Some(&[]), None));
+        accepted.write_all(b"1").unwrap();
+        wait::blocking("a drop", || drops(&node.dataplane, DropReason::Policy) != 0);
+        client.set_nonblocking(true).unwrap();
+        assert!(client.read(&mut [0]).is_err());
+        server.write_all(b"2").unwrap();
+        opened.set_read_timeout(WAIT).unwrap();
+        opened.read_exact(&mut [0]).expect("the pod's own connection goes on");
     });
 }
 
@@ -257,12 +320,16 @@ fn clients_of_one_service_port_do_not_displace_the_session_affinity_of_another()
         let mut backend = |client: u32, is_tcp| {
             port += 1;
             let ip = Ip::new(IpAddr::from((0xc612_0000 + client).to_be_bytes()), p.balancer);
-            let packet = if is_tcp { Packet::tcp(ip, port, 80, SYN) } else { Packet::udp(ip, port, 80, true) };
+            let packet =
+                if is_tcp { Packet::tcp(ip, port, 80, SYN) } else { Packet::udp(ip, port, 80, true) };
             run_program(&from_net, node.uplink, &packet).1.dst()
         };
         let early: Vec<_> = (0..20).map(|client| backend(client, true)).collect();
         let flood: Vec<_> = (0..2 * SIZE).map(|client| backend(client, false)).collect();
-        assert_eq!(excesses(&node.dataplane), [(Lack::Room(Shared::Affinities), "Service default/web".to_owned())]);
+        assert_eq!(
+            excesses(&node.dataplane),
+            [(Lack::Room(Shared::Affinities), "Service default/web".to_owned())]
+        );
         assert_eq!((0..20).map(|client| backend(client, true)).collect::<Vec<_>>(), early);
         let again: Vec<_> = (0..2 * SIZE).map(|client| backend(client, false)).collect();
         assert!(again == flood, "those without an entry keep their backend, too");

@@ -112,8 +112,8 @@ fn start_released_agent(sandbox: &Sandbox) {
             "{name} has the entries that version 0.4.0 knows"
         );
         // That version accepts any size of these two, and of LRU maps.
-        let has_any_size =
-            ["CONNTRACK", "LOCAL_BACKENDS"].contains(&name) || known.map_type() == bpf_map_type::BPF_MAP_TYPE_LRU_HASH as u32;
+        let has_any_size = ["CONNTRACK", "LOCAL_BACKENDS"].contains(&name)
+            || known.map_type() == bpf_map_type::BPF_MAP_TYPE_LRU_HASH as u32;
         let sizes = (found.max_entries(), known.max_entries());
         assert!(sizes.0 == sizes.1 || has_any_size, "{name}: {sizes:?}");
         assert_eq!(found.map_type().unwrap() as u32, known.map_type(), "{name}");
@@ -186,8 +186,8 @@ fn upgrade_from_and_downgrade_to_version_0_4_0_keep_connections_and_services() {
             assert_ne!(opened.programs_loaded, 0, "{opened:?}");
             assert_eq!(dataplane.sync_services(&view()).unwrap().writes, 0, "Services were kept");
             assert!(dataplane.list_attached().unwrap().iter().all(|pod| pod.attached));
-            // The node's two open sockets, and the two that `assert_works` has closed.
-            assert_eq!(entries(&dataplane, "SOCKETS"), 4);
+            // The node's two open sockets, and the three that `assert_works` has closed.
+            assert_eq!(entries(&dataplane, "SOCKETS"), 5);
             dataplane.remove_closed_sockets().unwrap();
             assert_eq!(entries(&dataplane, "SOCKETS"), 2);
             assert_ne!(entries(&dataplane, "AFFINITIES"), 0);

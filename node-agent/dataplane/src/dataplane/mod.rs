@@ -39,7 +39,7 @@ use crate::socket_scope::{self, SocketScope};
 use crate::stale_sockets::StaleSockets;
 use crate::tables::Write;
 use crate::{
-    attach, kernel_config, load, local_endpoints, map_scale, net, pod_ranges, pods, status, uplinks,
+    accepted, attach, kernel_config, load, local_endpoints, map_scale, net, pod_ranges, pods, status, uplinks,
 };
 
 /// The eBPF dataplane of one node. Dropping it detaches nothing: traffic continues.
@@ -211,6 +211,18 @@ impl Dataplane {
     pub fn sync_policies(&self, tables: &PolicyTables, active: bool) -> Result<PolicyReport> {
         let inner = &mut *self.inner.lock();
         self.make_room(inner, inner.policies.tables().classes.len() + tables.classes.len())?;
+        let mut newly_isolated = Vec::new();
+        for (ifindex, _) in tables.pods.iter().filter(|(_, policies)| active && policies.is_isolated()) {
+            if let Some(file) = inner.namespaces.get(ifindex)
+                && !inner.policies.isolates(*ifindex)?
+            {
+                newly_isolated.push((file.clone(), *ifindex));
+            }
+        }
+        // Kernels without `tcp_diag` cannot list sockets.
+        if let Err(error) = accepted::add_flows(&self.pins, newly_isolated) {
+            tracing::warn!(%error, "cannot list the connections of pods that policies are about to isolate");
+        }
         inner.policies.sync(&mut inner.maps, tables, active)
     }
 

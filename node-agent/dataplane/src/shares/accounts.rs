@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::os::fd::AsFd as _;
 
-use aya::maps::{HashMap, Map, MapData};
+use aya::maps::{HashMap, Map, MapData, MapError};
 use skep_abi::{Account, Allowance, Owner, Shared, Usage};
 
 use super::ledger::Books;
@@ -50,7 +50,13 @@ impl<'a> Accounts<'a> {
     }
 
     pub(super) fn set(&mut self, table: Shared, owner: Option<Owner>, allowance: Allowance) -> Result<()> {
-        self.allowances.insert(Raw(account(table, owner)), Raw(allowance), 0).map_err(map_error("ALLOWANCES"))
+        match self.allowances.insert(Raw(account(table, owner)), Raw(allowance), 0) {
+            // Like the programs, go on without that account. Those of whole tables are the oldest.
+            Err(MapError::SyscallError(error)) if error.io_error.raw_os_error() == Some(libc::E2BIG) => {
+                Ok(())
+            }
+            result => result.map_err(map_error("ALLOWANCES")),
+        }
     }
 
     /// The number of entries of a table, and its size.

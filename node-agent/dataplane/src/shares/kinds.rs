@@ -9,7 +9,7 @@ use skep_abi::{
 use super::ledger::Seen;
 use crate::conntrack;
 use crate::error::Result;
-use crate::expiry::{Removal, is_due};
+use crate::expiry::{Removal, has_state, is_due};
 use crate::raw_map::remove_unchanged;
 
 /// A value of a table.
@@ -27,8 +27,7 @@ impl Entry for CtEntry {
 
     fn seen(&self, key: &CtKey, now: u32) -> Seen {
         let activity = self.activity(key.proto);
-        // The other entry of a connection has no state.
-        let is_tentative = self.state != 0 && !activity.is_assured();
+        let is_tentative = has_state(key) && !activity.is_assured();
         Seen { owner: self.owner, idle: activity.idle(now), is_tentative }
     }
 
@@ -82,8 +81,9 @@ impl Entry for SocketPeer {
         Seen { owner: self.owner, idle: 0, is_tentative: false }
     }
 
-    /// The programs remove it with its socket.
-    fn remove_if_due(&self, _: BorrowedFd<'_>, _: &SocketKey, _: u32, _: Removal) -> Result<u32> {
-        Ok(0)
+    /// The programs remove it with its socket, unless the kernel closes one of its own that has never connected.
+    fn remove_if_due(&self, map: BorrowedFd<'_>, key: &SocketKey, _: u32, removal: Removal) -> Result<u32> {
+        let is_due = matches!(removal, Removal::Abandoned(_));
+        Ok((is_due && remove_unchanged(map, Shared::Sockets.map(), key, self)?).into())
     }
 }

@@ -44,6 +44,9 @@ const AF_INET6: u8 = 10;
 /// CLOSE-WAIT. A connected UDP socket is "established".
 const CONNECTED: u32 = 1 << 1 | 1 << 2 | 1 << 4 | 1 << 5 | 1 << 8;
 
+/// The state of listeners, likewise.
+const LISTENING: u32 = 1 << 10;
+
 /// Retransmissions after which a peer is unresponsive: a packet or two are lost in any network. The kernel doubles the
 /// interval each time, starting at 200 ms.
 const UNRESPONSIVE: u8 = 3;
@@ -200,16 +203,29 @@ impl SockDiag {
         Ok(found)
     }
 
-    /// The cookies of all sockets of a protocol that have a port, except listeners.
-    pub(crate) fn cookies(&self, protocol: u8) -> io::Result<Vec<u64>> {
-        const LISTEN: u32 = 1 << 10;
-        let mut cookies = Vec::new();
+    /// All sockets of a protocol in these states.
+    fn in_states(&self, protocol: u8, states: u32) -> io::Result<Vec<SocketInfo>> {
+        let mut found = Vec::new();
         for family in [AF_INET, AF_INET6] {
             let mut request = request(SOCK_DIAG_BY_FAMILY, NLM_F_DUMP, family, protocol, &[0; ID]);
-            request[STATES..STATES + 4].copy_from_slice(&(0xfff & !LISTEN).to_ne_bytes());
-            cookies.extend(self.request(&request)?.iter().map(SocketInfo::cookie));
+            request[STATES..STATES + 4].copy_from_slice(&states.to_ne_bytes());
+            found.extend(self.request(&request)?);
         }
-        Ok(cookies)
+        Ok(found)
+    }
+
+    /// The cookies of all sockets of a protocol that have a port, except listeners.
+    pub(crate) fn cookies(&self, protocol: u8) -> io::Result<Vec<u64>> {
+        Ok(self.in_states(protocol, 0xfff & !LISTENING)?.iter().map(SocketInfo::cookie).collect())
+    }
+
+    /// The ports of TCP listeners, in network byte order.
+    pub(crate) fn listening_ports(&self) -> io::Result<Vec<u16>> {
+        Ok(self
+            .in_states(skep_abi::proto::TCP, LISTENING)?
+            .iter()
+            .map(|socket| socket.ends().local_port)
+            .collect())
     }
 
     /// Aborts a socket; false if it does not exist any more.

@@ -29,12 +29,15 @@ const OPEN: u32 = 1 << 1
     | 1 << tcp_state::CLOSING;
 
 /// Offsets in `struct tcp_info`.
+const UNACKED: usize = 24;
 const RTT: usize = 68;
 const TOTAL_RETRANS: usize = 100;
 const BYTES_ACKED: usize = 120;
 const BYTES_RECEIVED: usize = 128;
 const SEGS_OUT: usize = 136;
 const SEGS_IN: usize = 140;
+const BYTES_SENT: usize = 200;
+const BYTES_RETRANS: usize = 208;
 
 /// Requests that are sent at once. Their answers have to fit into the receive buffer of a socket.
 const BATCH: usize = 32;
@@ -46,6 +49,8 @@ pub(crate) struct TcpSocket {
     state: u32,
     /// Bytes that the peer has acknowledged, with those of SYN and FIN.
     acknowledged: u64,
+    /// Bytes of payload that were sent, if all of them are acknowledged.
+    delivered: Option<u64>,
     /// Bytes from the peer, with that of its FIN.
     received: u64,
     /// Segments that were sent again.
@@ -79,6 +84,10 @@ impl TcpSocket {
             socket: SocketInfo::read(message)?,
             state: u32::from(*message.get(1)?),
             acknowledged: long(BYTES_ACKED)?,
+            delivered: long(BYTES_SENT)
+                .zip(long(BYTES_RETRANS))
+                .filter(|_| word(UNACKED) == Some(0))
+                .map(|(all, again)| all.wrapping_sub(again)),
             received: long(BYTES_RECEIVED)?,
             retransmitted: word(TOTAL_RETRANS)?,
             segments: word(SEGS_OUT)?.wrapping_add(word(SEGS_IN)?),
@@ -98,6 +107,12 @@ impl TcpSocket {
     /// Whether the connection had not ended when the socket was last read.
     pub(crate) fn is_open(&self) -> bool {
         self.state != tcp_state::CLOSE
+    }
+
+    /// Whether the figures show that the socket has accepted its connection: the kernel counts only a client's SYN as a byte.
+    pub(crate) fn is_accepted(&self) -> bool {
+        let fin = u64::from(self.state == tcp_state::FIN_WAIT2);
+        self.delivered.is_some_and(|delivered| delivered.wrapping_add(fin) == self.acknowledged)
     }
 
     /// Bytes that were sent and received, as `skep_stream` counts them. `is_client` says whether the socket has opened the

@@ -118,7 +118,9 @@ impl Ledger {
     pub(super) fn begin(&mut self, books: Books, is_gone: impl Fn(Owner) -> bool) {
         let count = books.owners.values().filter(|book| book.entries() != 0).count() as u32;
         let average = books.owners.values().map(Book::entries).sum::<u32>() / count.max(1);
-        let large = average.min(books.size() / 64);
+        // In a tight table, somebody has to make room.
+        let is_tight = is_tight(books.size(), books.whole.entries());
+        let large = (books.size() / 64).min(if is_tight { average } else { u32::MAX });
         self.large =
             books.owners.iter().filter(|(_, book)| book.entries() >= large).map(|(it, _)| *it).collect();
         self.gone = books.owners.keys().copied().filter(|owner| is_gone(*owner)).collect();
@@ -131,8 +133,8 @@ impl Ledger {
         let removed = || self.tallies.get(&owner).map_or(0, |tally| tally.removed);
         let is_gone = self.gone.contains(&owner);
         match self.evictions.get(&owner) {
-            _ if is_gone && of_pass == Removal::NearlyFull => Removal::Idle(2),
-            _ if is_gone => Removal::Idle(ABANDONED),
+            _ if is_gone && of_pass == Removal::NearlyFull => Removal::Abandoned(2),
+            _ if is_gone => Removal::Abandoned(ABANDONED),
             Some(eviction) if removed() < eviction.entries => Removal::Idle(eviction.idle),
             _ if of_pass == Removal::NearlyFull && !self.large.contains(&owner) => Removal::Unused,
             _ => of_pass,
@@ -147,10 +149,7 @@ impl Ledger {
             tally.kept += 1;
             tally.tentative += u32::from(seen.is_tentative);
             tally.idle[(seen.idle.max(1).ilog2() as usize).min(CLASSES - 1)] += 1;
-        } else if matches!(removal, Removal::Idle(_))
-            && !seen.is_tentative
-            && !self.gone.contains(&seen.owner)
-        {
+        } else if matches!(removal, Removal::Idle(_)) && !seen.is_tentative {
             let evicted = self.evicted.entry(seen.owner).or_default();
             *evicted = evicted.wrapping_add(1);
         }

@@ -139,7 +139,7 @@ fn only_large_owners_lose_entries_that_may_be_in_use() {
     node.grow(pod(1), 20, true);
     node.grow(pod(0), SIZE, true);
     node.ledger.begin(node.books.clone(), |owner| owner == pod(1));
-    assert_eq!(node.ledger.removal(pod(1), Removal::Expired), Removal::Idle(ABANDONED));
+    assert_eq!(node.ledger.removal(pod(1), Removal::Expired), Removal::Abandoned(ABANDONED));
     node.ledger.begin(node.books.clone(), |_| false);
     let removals = |of_pass| [pod(0), pod(1)].map(|owner| node.ledger.removal(owner, of_pass));
     assert_eq!(removals(Removal::NearlyFull), [Removal::NearlyFull, Removal::Unused]);
