@@ -19,6 +19,7 @@ use skep_abi::{Addr, ipv6, proto};
 use crate::tcp_packet::Packet;
 use crate::{event, segments, turns};
 
+/// A cache, which the observed pods can fill. It serves only the figures: after a miss, the call in progress is not counted.
 #[map]
 static FOLLOWED: LruHashMap<Ends, Followed> = LruHashMap::with_max_entries(1, 0);
 

@@ -34,7 +34,7 @@ pub(crate) struct Entry {
     pub(crate) hop: NextHop,
 }
 
-/// Not pinned.
+/// Not pinned. Any traffic can replace entries; a miss costs a lookup.
 #[map]
 static ROUTES: PerCpuArray<Entry> = PerCpuArray::with_max_entries(1 << BITS, 0);
 

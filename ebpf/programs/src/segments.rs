@@ -18,9 +18,11 @@ use crate::count::add;
 use crate::maps::HTTP_OMITTED;
 use crate::tcp_packet::Packet;
 
+/// Payload for the agent. The observed pods can fill it; what has no room is counted and shown.
 #[map]
 static SEGMENTS: RingBuf = RingBuf::with_byte_size(4096, 0);
 
+/// A cache that the agent writes. After a miss, more is copied than it needs.
 #[map]
 static HINTS: LruHashMap<Ends, Hint> = LruHashMap::with_max_entries(1, 0);
 

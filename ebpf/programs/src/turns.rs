@@ -12,6 +12,7 @@ use skep_abi::turn::{Outcome, TurnKey, TurnSums, bucket};
 use crate::count::add;
 use crate::tcp_packet::Packet;
 
+/// Sums by pod and peer. The observed pods can fill it; further ones are summed in [`OTHERS`].
 #[map]
 static TURNS: HashMap<TurnKey, TurnSums> = HashMap::with_max_entries(1, BPF_F_NO_PREALLOC);
 
