@@ -316,6 +316,23 @@ impl Packet {
         self
     }
 
+    /// The same TCP segment with these sequence and acknowledgment numbers.
+    pub fn with_numbers(self, sequence: u32, acknowledgment: u32) -> Self {
+        self.with_tcp_field(4, &[sequence.to_be_bytes(), acknowledgment.to_be_bytes()].concat())
+    }
+
+    /// The same TCP segment with a header of this many words. With six, [`Packet::tcp`] has no data.
+    pub fn with_data_offset(self, words: u8) -> Self {
+        self.with_tcp_field(12, &[words << 4])
+    }
+
+    fn with_tcp_field(mut self, at: usize, bytes: &[u8]) -> Self {
+        let l4 = self.l4();
+        self.0[l4 + at..][..bytes.len()].copy_from_slice(bytes);
+        set(&mut self.0, l4 + 16, 0);
+        self.seal(16)
+    }
+
     /// The TCP flags.
     pub fn flags(&self) -> u8 {
         self.0[self.l4() + 13]

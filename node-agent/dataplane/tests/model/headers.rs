@@ -58,6 +58,32 @@ pub enum Body {
     Other,
 }
 
+/// A TCP segment.
+#[derive(Clone, Copy, Debug)]
+pub struct Segment {
+    pub flags: u8,
+    /// Its sequence number.
+    pub number: u32,
+    pub acknowledged: u32,
+    /// Bytes of data.
+    pub len: u32,
+}
+
+impl Segment {
+    pub const FIN: u8 = 1;
+    pub const SYN: u8 = 2;
+    pub const RST: u8 = 4;
+
+    pub const fn has(self, flags: u8) -> bool {
+        self.flags & flags != 0
+    }
+
+    /// The sequence number that follows it.
+    pub fn end(self) -> u32 {
+        self.number.wrapping_add(self.len + u32::from(self.has(Self::SYN | Self::FIN)))
+    }
+}
+
 #[derive(Clone, Copy, Debug)]
 pub struct Upper {
     pub at: usize,
@@ -66,6 +92,14 @@ pub struct Upper {
     pub body: Body,
     /// For packets without ports, only its protocol and addresses have a meaning.
     pub flow: Flow,
+    pub segment: Option<Segment>,
+}
+
+impl Upper {
+    /// Whether it may be the first packet of a connection.
+    pub fn opens(&self) -> bool {
+        self.segment.is_none_or(|segment| segment.flags & 0x12 == Segment::SYN)
+    }
 }
 
 /// The headers of an IP packet.
@@ -127,7 +161,7 @@ impl Headers {
         let within = &bytes[..end.min(bytes.len())];
         let layer4 = if v4 { v4_layer4(bytes, at) } else { v6_layer4(bytes, at, within) };
         let (layer4, bytes) = (layer4.filter(|layer4| layer4.0 <= end), within);
-        let upper = layer4.and_then(|layer4| upper(bytes, layer4, (src, dst), quoted));
+        let upper = layer4.and_then(|layer4| upper(bytes, layer4, (src, dst), end, quoted));
         Some(Self { at, end, src, dst, upper })
     }
 }
@@ -183,10 +217,16 @@ fn v6_layer4(frame: &[u8], at: usize, bytes: &[u8]) -> Option<Layer4> {
     Some((l4, next, part, datagram))
 }
 
-fn upper(bytes: &[u8], layer4: Layer4, (src, dst): (IpAddr, IpAddr), quoted: bool) -> Option<Upper> {
+fn upper(
+    bytes: &[u8],
+    layer4: Layer4,
+    (src, dst): (IpAddr, IpAddr),
+    end: usize,
+    quoted: bool,
+) -> Option<Upper> {
     let (at, protocol, piece, datagram) = layer4;
     let without_ports = Flow { protocol, src: (src, 0), dst: (dst, 0) };
-    let other = Upper { at, piece, datagram, body: Body::Other, flow: without_ports };
+    let other = Upper { at, piece, datagram, body: Body::Other, flow: without_ports, segment: None };
     let icmp = if src.is_ipv4() { ICMP } else { ICMPV6 };
     if piece == Piece::Later || ![TCP, UDP, icmp].contains(&protocol) {
         return Some(other);
@@ -205,7 +245,14 @@ fn upper(bytes: &[u8], layer4: Layer4, (src, dst): (IpAddr, IpAddr), quoted: boo
         (_, 3 | 11 | 12, true) | (_, 1..=4, false) => (Body::Error(at + 8), without_ports),
         _ => (Body::Other, without_ports),
     };
-    Some(Upper { body, flow, ..other })
+    let long = |at| u32::from(word(header, at)) << 16 | u32::from(word(header, at + 2));
+    let segment = (protocol == TCP && !quoted).then(|| Segment {
+        flags: header[13],
+        number: long(4),
+        acknowledged: long(8),
+        len: (end - at).saturating_sub(usize::from(header[12] >> 4) * 4) as u32,
+    });
+    Some(Upper { body, flow, segment, ..other })
 }
 
 /// Replaces an address in the IP header at `at`, without updating checksums.

@@ -12,6 +12,8 @@ mod refusal;
 mod rules;
 mod sequels;
 mod services;
+mod state;
+mod usage;
 
 use crate::common;
 
@@ -24,10 +26,11 @@ use aya::programs::SchedClassifier;
 use common::Sandbox;
 use common::node::{DROP, NEXT, Node, Plan, REDIRECT, both, run_program, set_direct_return, set_snat_ports};
 use common::packet::Packet;
-use common::table::{Table, connections};
+use common::table::{Entry, Key, Table, connections};
 use headers::{Flow, difference};
 use random::{Event, Sequence, sequence};
 use rules::{Outcome, Program, Row, Rows};
+use skep_abi::{CtEntry, CtKind, Shared};
 use skep_dataplane::ServiceView;
 
 /// Number of events in a sequence. It starts with an empty table.
@@ -41,7 +44,7 @@ struct Runner<'a> {
     plan: &'static Plan,
     node: Node,
     programs: RefCell<[SchedClassifier; 4]>,
-    table: Table,
+    table: RefCell<Table>,
 }
 
 /// A packet of a sequence: where it arrived, as it arrived, and as it left unless it was dropped.
@@ -67,7 +70,7 @@ fn programs(sandbox: &Sandbox) -> [SchedClassifier; 4] {
 impl<'a> Runner<'a> {
     fn new(sandbox: &'a Sandbox, plan: &'static Plan) -> Self {
         let node = Node::new(sandbox);
-        Self { sandbox, plan, node, programs: programs(sandbox).into(), table: connections(sandbox) }
+        Self { sandbox, plan, node, programs: programs(sandbox).into(), table: connections(sandbox).into() }
     }
 
     /// Several Maglev tables make the maps grow, which loads new programs. The old ones would keep the old maps.
@@ -96,8 +99,19 @@ impl<'a> Runner<'a> {
         self.sync_services(&ServiceView::default());
     }
 
+    /// The entries of the table. Their times are moved to the future, so that none expires on a slow machine.
+    fn entries(&self) -> Vec<(Key, Entry)> {
+        const FUTURE: u32 = i32::MAX.cast_unsigned();
+        let mut table = self.table.borrow_mut();
+        let entries: Vec<_> = table.iter().map(Result::unwrap).collect();
+        for (key, entry) in entries.iter().filter(|(_, entry)| entry.0.last_seen != FUTURE) {
+            table.insert(key, Entry(CtEntry { last_seen: FUTURE, ..entry.0 }), 0).unwrap();
+        }
+        entries
+    }
+
     fn rows(&self) -> Rows {
-        let row = |(key, entry): (common::table::Key, common::table::Entry)| {
+        let row = |(key, entry): (Key, Entry)| {
             let (key, entry) = (key.0, entry.0);
             let port = u16::from_be;
             let flow = Flow {
@@ -106,10 +120,12 @@ impl<'a> Runner<'a> {
                 dst: (key.dst.into(), port(key.dport)),
             };
             let other = Some(port(entry.other_port)).filter(|port| *port != 0);
-            let row = Row { to: (entry.addr.into(), port(entry.port)), other, state: entry.state };
+            let client = if key.kind == CtKind::Direct as u8 { entry.backend } else { entry.created };
+            let sent = [Some(client), Some(entry.created)];
+            let row = Row { to: (entry.addr.into(), port(entry.port)), other, state: entry.state, sent };
             ((key.kind, flow), row)
         };
-        self.table.iter().map(|entry| row(entry.unwrap())).collect()
+        self.entries().into_iter().map(row).collect()
     }
 
     /// Runs the events of a sequence, except those marked in `left_out`, until node and model differ.
@@ -154,7 +170,8 @@ impl<'a> Runner<'a> {
             let left = matches!(outcome, Outcome::Next(_) | Outcome::Redirected(_)).then_some(out);
             observed.insert(n, Observed { program, arrived: packet, left });
         }
-        None
+        let owners = self.entries().into_iter().map(|(_, entry)| entry.0.owner.0);
+        usage::difference(self.sandbox, Shared::Connections, owners).map(|what| Mismatch { events, what })
     }
 
     /// Minimizes a failing sequence: leaves out halves first, then ever smaller parts.
@@ -192,7 +209,7 @@ fn mismatch(arrived: &Packet, outcome: &Outcome, verdict: u32, out: &Packet) -> 
 }
 
 fn table_difference(expected: &Rows, found: &Rows) -> Option<String> {
-    let lacking = expected.iter().find(|(key, row)| found.get(key) != Some(row));
+    let lacking = expected.iter().find(|(key, row)| !found.get(key).is_some_and(|found| row.matches(found)));
     let extra = found.iter().find(|(key, _)| !expected.contains_key(key));
     match (lacking, extra) {
         (Some((key, row)), _) => Some(format!("the table has {:?} for {key:?}, not {row:?}", found.get(key))),
@@ -214,13 +231,10 @@ fn tc_programs_match_the_model() {
         let runner = Runner::new(sandbox, plan);
         for seed in seeds() {
             let sequence = sequence(seed, plan, LENGTH);
-            if runner.run_events(&sequence, &[false; LENGTH]).is_none() {
-                continue;
-            }
-            match runner.minimize(&sequence) {
-                Some(Mismatch { events, what }) => panic!("seed {seed}\n{events}{what}"),
-                None => panic!("seed {seed}: the failure is not reproducible"),
-            }
+            let Some(first) = runner.run_events(&sequence, &[false; LENGTH]) else { continue };
+            // The kernel's random choices may not repeat.
+            let Mismatch { events, what } = runner.minimize(&sequence).unwrap_or(first);
+            panic!("seed {seed}\n{events}{what}");
         }
     });
 }

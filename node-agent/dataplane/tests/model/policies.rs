@@ -1,28 +1,35 @@
 //! The model of network policies: random rules, classes of addresses and packets. A packet must pass exactly if the
-//! rules, read one by one, allow the connection that it belongs to.
+//! rules, read one by one, allow the connection that it belongs to. Where nothing shows who has opened that, the rules of the
+//! packet's sender decide.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr, TcpListener};
+use std::os::fd::{AsRawFd as _, OwnedFd};
 
 use aya::maps::{HashMap, Map, MapData};
+use nix::sys::socket::{
+    AddressFamily, SockFlag, SockType, SockaddrStorage, bind, connect, setsockopt, socket, sockopt,
+};
+use skep_abi::conntrack::state::PICKED_UP;
 use skep_abi::policy::ANY_CLASS;
+use skep_abi::{CtEntry, CtKey, CtKind, Shared};
 use skep_dataplane::Network;
 use skep_testing::Random;
 
-use super::headers::{End, TCP, UDP};
+use super::headers::{End, Flow, Segment, TCP, UDP};
 use super::services::contains_ip;
-use crate::common::Sandbox;
+use super::usage;
 use crate::common::node::{DROP, NEXT, Node, Plan, REDIRECT, both, run};
 use crate::common::packet::{IcmpError, Ip, Packet};
 use crate::common::policies::{Policies, Rule, all, deny, enforce, forget_connections, ports};
+use crate::common::table::{self, connections};
+use crate::common::{Sandbox, pool, wire};
 
 /// Number of events in a sequence.
 const LENGTH: usize = 80;
 const SCTP: u8 = 132;
 const GRE: u8 = 47;
-/// The lowest port that Linux gives to clients.
-const FIRST_CLIENT_PORT: u16 = 32_768;
 
 /// What a packet shows about its position in a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,6 +50,16 @@ struct Probe {
     dst: End,
     protocol: u8,
     position: Position,
+    /// Those of TCP, or what the chunk of SCTP means in their terms.
+    flags: u8,
+    /// Whether it is a TCP segment with data.
+    has_data: bool,
+}
+
+impl Probe {
+    const fn flow(&self) -> Flow {
+        Flow { protocol: self.protocol, src: self.src, dst: self.dst }
+    }
 }
 
 /// The rules for connections to a pod, and for those that it opens; none where no policy applies.
@@ -130,10 +147,37 @@ fn rules(r: &mut Random) -> Vec<Rule> {
     (0..count).map(rule).collect()
 }
 
-/// A key of `POLICY_FLOWS`.
+/// A key of `FLOWS` and `POLICY_FLOWS`.
 type Key = [u8; 40];
-/// Whether the pod opened a connection, for all entries of `POLICY_FLOWS`.
-type Flows = BTreeMap<Key, bool>;
+
+/// An allowed connection.
+#[derive(Clone, Copy, Debug, Default)]
+struct Connection {
+    /// Whether the pod has opened it.
+    by_pod: bool,
+    is_reset: bool,
+    /// Whether client and server have closed it.
+    closed: [bool; 2],
+}
+
+impl Connection {
+    fn has_ended(self) -> bool {
+        self.is_reset || self.closed == [true; 2]
+    }
+
+    fn record(&mut self, probe: &Probe, answer: bool) {
+        let has = |flags| probe.flags & flags != 0;
+        if has(Segment::SYN) {
+            (self.is_reset, self.closed) = (false, [false; 2]);
+        } else if has(Segment::FIN) {
+            self.closed[usize::from(answer)] = true;
+        } else if probe.has_data && self.has_ended() {
+            // The end was a stray flag, or this is a repetition. What was closed counts as half-closed.
+            (self.is_reset, self.closed) = (false, [self.closed.contains(&true), false]);
+        }
+        self.is_reset |= has(Segment::RST);
+    }
+}
 
 fn key(pod: End, peer: End, protocol: u8) -> Key {
     let octets = |ip| match ip {
@@ -149,20 +193,56 @@ fn key(pod: End, peer: End, protocol: u8) -> Key {
     key
 }
 
-/// The entries of the map, except for connections of pods with themselves.
-fn flows(sandbox: &Sandbox) -> Flows {
-    let map = Map::LruHashMap(MapData::from_pin(sandbox.map("POLICY_FLOWS")).unwrap());
-    let map: HashMap<_, Key, [u8; 16]> = map.try_into().unwrap();
-    let entries = map.iter().map(Result::unwrap).filter(|(key, _)| key[..16] != key[16..32]);
-    entries.map(|(key, value)| (key, value[14] == 1)).collect()
+/// The entries of `FLOWS`.
+fn kept(sandbox: &Sandbox) -> Vec<(Key, [u8; 20])> {
+    let map = Map::HashMap(MapData::from_pin(sandbox.map("FLOWS")).unwrap());
+    HashMap::try_from(map).unwrap().iter().map(Result::unwrap).collect()
+}
+
+/// For the entries of both maps, whether the pod has opened the connection, and whether they are in the cache. Sorted.
+fn flows(sandbox: &Sandbox) -> Vec<(Key, bool, bool)> {
+    let cache = Map::LruHashMap(MapData::from_pin(sandbox.map("POLICY_FLOWS")).unwrap());
+    let cache: HashMap<_, Key, [u8; 16]> = cache.try_into().unwrap();
+    let cached = cache.iter().map(Result::unwrap).map(|(key, value)| (key, value[14] == 1, true));
+    let kept = kept(sandbox).into_iter().map(|(key, value)| (key, value[14] == 1, false));
+    let mut all: Vec<_> = kept.chain(cached).collect();
+    all.sort_unstable();
+    all
+}
+
+/// The connections for which the first pod has sockets, from client to server.
+fn connected(p: &Plan) -> Vec<Flow> {
+    let with = |peer| [((peer, 40_000), (p.pod_a, 80)), ((p.pod_a, 40_001), (peer, 443))];
+    let ends = [p.elsewhere, p.neighbor, p.outside].into_iter().flat_map(with);
+    ends.map(|(src, dst)| Flow { protocol: TCP, src, dst }).collect()
+}
+
+/// Opens these connections over the pod's loopback interface, and returns their sockets.
+fn open_sockets(p: &'static Plan) -> Vec<OwnedFd> {
+    let (mut listeners, mut sockets) = (BTreeMap::new(), Vec::new());
+    for ip in [p.pod_a, p.elsewhere, p.neighbor, p.outside] {
+        wire::address(1, ip, p.bits);
+    }
+    let family = if p.bits == 32 { AddressFamily::Inet } else { AddressFamily::Inet6 };
+    let address = |end: End| SockaddrStorage::from(SocketAddr::from(end));
+    for Flow { src, dst, .. } in connected(p) {
+        let listener = listeners.entry(dst).or_insert_with(|| TcpListener::bind(dst).unwrap());
+        let client = socket(family, SockType::Stream, SockFlag::SOCK_CLOEXEC, None).unwrap();
+        setsockopt(&client, sockopt::ReuseAddr, &true).unwrap();
+        bind(client.as_raw_fd(), &address(src)).unwrap();
+        connect(client.as_raw_fd(), &address(dst)).unwrap();
+        sockets.extend([client, listener.accept().unwrap().0.into()]);
+    }
+    sockets.extend(listeners.into_values().map(OwnedFd::from));
+    sockets
 }
 
 struct Model {
     plan: &'static Plan,
     rules: Rules,
-    flows: Flows,
-    /// Entries of connections that the last packet was denied for. It is left open whether they are removed.
-    denied: Flows,
+    flows: BTreeMap<Key, Connection>,
+    /// The connections with an entry of NAT, from client to server, and whether that shows who the client is.
+    tracked: BTreeMap<Flow, bool>,
 }
 
 impl Model {
@@ -172,7 +252,6 @@ impl Model {
 
     /// The verdict on a packet that a pod sends by its interface, or that comes from the host's network stack.
     fn verdict(&mut self, sender: Option<usize>, probe: &Probe) -> u32 {
-        self.denied.clear();
         let (source, receiver) = (self.local(probe.src.0), self.local(probe.dst.0));
         let passes = match sender {
             Some(pod) => source == sender && self.check(pod, true, probe),
@@ -198,55 +277,95 @@ impl Model {
         let (own, peer) = if is_sender { (probe.src, probe.dst) } else { (probe.dst, probe.src) };
         let key = key(own, peer, probe.protocol);
         let known = self.flows.get(&key).copied();
-        let by_pod = match (probe.position, known) {
-            (Position::First, _) => is_sender,
-            (_, Some(by_pod)) => by_pod,
-            (Position::Later, None) => own.1 >= FIRST_CLIENT_PORT,
-            (_, None) => is_sender,
+        let opener = match (probe.position, known) {
+            (Position::First, _) => Some(is_sender),
+            (_, Some(known)) => Some(known.by_pod),
+            (Position::Later, None) => {
+                self.shown_opener(Flow { protocol: probe.protocol, src: own, dst: peer }, is_sender)
+            }
+            (_, None) => Some(is_sender),
         };
+        let by_pod = opener.unwrap_or(is_sender);
         let (rules, port) = if by_pod { (egress, peer.1) } else { (ingress, own.1) };
         // The identifier of an echo is not a port.
         let port = if [TCP, UDP, SCTP].contains(&probe.protocol) { port } else { 0 };
         let from_node = !by_pod && peer.0 == self.plan.node;
-        // These pods have no sockets that could show that a connection without an entry exists.
-        let exists = known.is_some() || by_pod == is_sender;
-        let allowed =
-            exists && (from_node || self.rules.allow(rules.as_deref(), peer.0, probe.protocol, port));
-        if allowed {
-            self.flows.insert(key, by_pod);
-        } else if let Some(known) = self.flows.remove(&key) {
-            self.denied.insert(key, known);
+        let allowed = from_node || self.rules.allow(rules.as_deref(), peer.0, probe.protocol, port);
+        if allowed && opener.is_some() {
+            let new = Connection { by_pod, ..Connection::default() };
+            let mut connection = known.filter(|known| known.by_pod == by_pod).unwrap_or(new);
+            connection.record(probe, by_pod != is_sender);
+            self.flows.insert(key, connection);
         }
         allowed
     }
 
-    /// Follows the map for denied connections, and returns whether all other entries are as expected.
-    fn matches(&mut self, found: &Flows) -> bool {
-        let kept = self.denied.iter().filter(|(key, known)| found.get(*key) == Some(*known));
-        self.flows.extend(kept.map(|(key, known)| (*key, *known)));
-        self.flows == *found
+    /// Whether NAT or its sockets show that a pod has opened the connection on which it sends these packets.
+    fn shown_opener(&self, sent: Flow, is_sender: bool) -> Option<bool> {
+        let shown = |is_opened: &dyn Fn(Flow) -> bool| {
+            [(sent, true), (sent.reversed(), false)].into_iter().find(|it| is_opened(it.0)).map(|it| it.1)
+        };
+        let by_socket = shown(&|flow| connected(self.plan).contains(&flow));
+        // A pod can make up a socket, as these do. That does not let it send to the outside.
+        let is_credible = |by_pod: &bool| *by_pod || !is_sender || sent.dst.0 != self.plan.outside;
+        shown(&|flow| self.tracked.get(&flow) == Some(&true)).or(by_socket.filter(is_credible))
+    }
+
+    /// Gives the connection from client to server an entry of NAT, unless it has one.
+    fn track(&mut self, r: &mut Random, sandbox: &Sandbox, flow: Flow) -> Option<(CtKind, u16)> {
+        let (kind, state) = match (self.local(flow.src.0), self.local(flow.dst.0)) {
+            _ if [flow, flow.reversed()].iter().any(|flow| self.tracked.contains_key(flow)) => return None,
+            (Some(_), None) if r.percent(60) => (CtKind::Snat, 0),
+            (None, Some(_)) if r.percent(60) => (CtKind::Direct, r.pick(&[0, PICKED_UP])),
+            _ => (CtKind::ServiceReply, 0),
+        };
+        let Flow { protocol, src, dst } = if kind == CtKind::Snat { flow } else { flow.reversed() };
+        let key = CtKey::new(kind, src.0.into(), dst.0.into(), src.1.to_be(), dst.1.to_be(), protocol);
+        // It changes no packet.
+        let entry = table::Entry(CtEntry { addr: key.src, port: key.sport, state, ..CtEntry::default() });
+        connections(sandbox).insert(table::Key(key), entry, 0).unwrap();
+        self.tracked.insert(flow, state != PICKED_UP);
+        Some((kind, state))
+    }
+
+    /// What [`flows`] must return.
+    fn expected(&self) -> Vec<(Key, bool, bool)> {
+        self.flows.iter().map(|(key, it)| (*key, it.by_pod, it.has_ended())).collect()
     }
 }
 
-/// A packet to or from a pod, and the pod by whose interface it is sent.
-fn packet(r: &mut Random, p: &Plan) -> (Option<usize>, Probe, Packet) {
-    let pods = [p.pod_a, p.pod_b];
-    let pod = r.pick(&pods);
+/// The ends of a new connection, from client to server.
+fn ends(r: &mut Random, p: &Plan) -> (End, End) {
+    if r.percent(15) {
+        let flow = r.pick(&connected(p));
+        return (flow.src, flow.dst);
+    }
+    let pod = r.pick(&[p.pod_a, p.pod_b]);
     let peer = r.pick(&[p.pod_a, p.pod_b, p.node, p.outside, p.neighbor, p.elsewhere, p.client(1)]);
-    let (src, dst) = if r.percent(50) { (pod, peer) } else { (peer, pod) };
-    let (client, server) = (r.pick(&[40_000, 40_001]), r.pick(&[80, 443, 8080]));
-    let (sport, dport) = if r.percent(60) { (client, server) } else { (server, client) };
+    let (client, server) = if r.percent(50) { (pod, peer) } else { (peer, pod) };
+    ((client, r.pick(&[40_000, 40_001, 700])), (server, r.pick(&[80, 443, 8080])))
+}
+
+/// A packet between these ends, and the pod by whose interface it is sent.
+fn packet(r: &mut Random, p: &Plan, (client, server): (End, End)) -> (Option<usize>, Probe, Packet) {
+    let pods = [p.pod_a, p.pod_b];
+    let ((src, sport), (dst, dport)) = if r.percent(60) { (client, server) } else { (server, client) };
+    let (mut flags, mut has_data) = (0, false);
     let ip = Ip::new(src, dst);
     let opens = |opens| if opens { Position::First } else { Position::Later };
     let id = r.pick(&[7, 8]);
     let (ports, position, packet) = match r.below(100) {
-        0..45 => {
-            let flags = r.pick(&[0x02, 0x02, 0x02, 0x10, 0x10, 0x12, 0x11, 0x04]);
-            ((sport, dport), opens(flags == 0x02), Packet::tcp(ip, sport, dport, flags))
+        0..55 => {
+            (flags, has_data) =
+                (r.pick(&[0x02, 0x02, 0x02, 0x10, 0x10, 0x12, 0x11, 0x11, 0x04]), r.percent(50));
+            let packet = Packet::tcp(ip, sport, dport, flags).with_data_offset(if has_data { 5 } else { 6 });
+            ((sport, dport), opens(flags == 0x02), packet)
         }
-        45..70 => ((sport, dport), Position::Unknown, Packet::udp(ip, sport, dport, true)),
+        55..70 => ((sport, dport), Position::Unknown, Packet::udp(ip, sport, dport, true)),
         70..80 => {
-            let chunk = r.pick(&[1, 1, 0, 2]);
+            // INIT, DATA, INIT ACK, ABORT and SHUTDOWN.
+            let chunk;
+            (chunk, flags) = r.pick(&[(1, 0x02), (1, 0x02), (0, 0x10), (2, 0x12), (6, 0x04), (7, 0x01)]);
             ((sport, dport), opens(chunk == 1), Packet::sctp(ip, sport, dport, chunk, 16))
         }
         80..86 => ((id, id), Position::First, Packet::ping(ip, id)),
@@ -259,7 +378,7 @@ fn packet(r: &mut Random, p: &Plan) -> (Option<usize>, Probe, Packet) {
         }
     };
     let protocol = packet.protocol();
-    let probe = Probe { src: (src, ports.0), dst: (dst, ports.1), protocol, position };
+    let probe = Probe { src: (src, ports.0), dst: (dst, ports.1), protocol, position, flags, has_data };
     let sender = pods.iter().position(|pod| *pod == src);
     // Some packets are sent by the interface of the other pod.
     let sender = sender.map(|pod| if r.percent(4) { 1 - pod } else { pod });
@@ -270,10 +389,12 @@ fn packet(r: &mut Random, p: &Plan) -> (Option<usize>, Probe, Packet) {
 fn run_sequence(sandbox: &Sandbox, plan: &'static Plan, node: &Node, seed: u64) {
     let mut r = Random::new(seed);
     forget_connections(sandbox);
+    ["CONNTRACK", "USAGE"].into_iter().for_each(|name| pool::empty(&sandbox.map(name)));
     let rules = Rules::random(&mut r, plan);
     enforce(&node.dataplane, &rules.tables(node));
     let mut events = format!("{rules:#?}\n");
-    let mut model = Model { plan, rules, flows: Flows::new(), denied: Flows::new() };
+    let mut model = Model { plan, rules, flows: BTreeMap::new(), tracked: BTreeMap::new() };
+    let mut used = vec![ends(&mut r, plan)];
     for _ in 0..LENGTH {
         if r.percent(6) {
             model.rules = Rules::random(&mut r, plan);
@@ -281,7 +402,15 @@ fn run_sequence(sandbox: &Sandbox, plan: &'static Plan, node: &Node, seed: u64) 
             let _ = writeln!(events, "{:#?}", model.rules);
             continue;
         }
-        let (sender, probe, packet) = packet(&mut r, plan);
+        if r.percent(25) {
+            used.push(ends(&mut r, plan));
+        }
+        let between = if r.percent(70) { used[used.len() - 1] } else { r.pick(&used) };
+        let (sender, probe, packet) = packet(&mut r, plan, between);
+        if probe.position == Position::Later && r.percent(15) {
+            let flow = r.pick(&[probe.flow(), probe.flow().reversed()]);
+            let _ = writeln!(events, "{:?} for {flow:?}", model.track(&mut r, sandbox, flow));
+        }
         let expected = model.verdict(sender, &probe);
         let (program, ifindex) = match (sender, model.local(probe.dst.0)) {
             (Some(pod), _) => ("skep_from_pod", [node.a, node.b][pod]),
@@ -291,15 +420,17 @@ fn run_sequence(sandbox: &Sandbox, plan: &'static Plan, node: &Node, seed: u64) 
         let _ = writeln!(events, "{program} of {ifindex}: {probe:?}");
         assert_eq!(verdict, expected, "seed {seed}\n{events}");
         assert!(verdict == DROP || out == packet, "seed {seed}\n{events}{out:x?}");
-        let found = flows(sandbox);
-        assert!(model.matches(&found), "seed {seed}\n{events}expected {:x?}\nfound {found:x?}", model.flows);
+        assert_eq!(flows(sandbox), model.expected(), "seed {seed}\n{events}");
     }
+    let owners = kept(sandbox).into_iter().map(|(_, value)| u16::from_ne_bytes([value[16], value[17]]));
+    assert_eq!(usage::difference(sandbox, Shared::Flows, owners), None, "seed {seed}\n{events}");
 }
 
 #[test]
 fn policies_match_the_model() {
     both(|sandbox, plan| {
         let node = Node::new(sandbox);
+        let _sockets = node.far[1].run(move || open_sockets(plan));
         super::seeds().for_each(|seed| run_sequence(sandbox, plan, &node, seed));
     });
 }

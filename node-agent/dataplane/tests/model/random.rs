@@ -6,8 +6,9 @@ use std::ops::RangeInclusive;
 use skep_dataplane::{Endpoint, Network, PortSpec, Protocol, ServiceSpec, ServiceView};
 use skep_testing::Random;
 
-use super::headers::Headers;
+use super::headers::{End, Headers};
 use super::rules::Program;
+use super::state::WINDOW;
 use crate::common::node::Plan;
 use crate::common::packet::extension::{fragment, options, routing};
 use crate::common::packet::{IcmpError, Ip, Packet};
@@ -26,20 +27,37 @@ pub enum Event {
 /// What can follow a packet.
 #[derive(Clone, Copy, Debug)]
 pub enum Sequel {
-    /// The same packet again; TCP with other flags.
-    Again(u8),
+    /// The same packet again; for TCP the sender's next segment.
+    Again(Next),
     /// The same packet with data that make the resulting checksum zero.
     Edge,
     /// The packet arrives at its next hop, as it left the program.
     Onward,
-    /// The pod itself sends the packet as it left: to the endpoint, without the Service.
+    /// The client itself sends the packet as it left: to the endpoint, without the Service.
     Direct,
     /// Its receiver replies.
-    Answer,
+    Answer(Next),
     /// Its receiver, or a router, sends an ICMP error.
     Error(IcmpError, bool),
     /// A later fragment of the same datagram, as it arrived or as it left.
     Rest(bool),
+}
+
+/// A TCP segment that follows another one.
+#[derive(Clone, Copy, Debug)]
+pub struct Next {
+    pub flags: u8,
+    /// The distance of its sequence number from the right one.
+    pub error: i32,
+    pub has_data: bool,
+}
+
+impl Next {
+    fn random(r: &mut Random, flags: &[u8], percent_wrong: u64) -> Self {
+        let wrong = [-5, -4, -1, 1, 1000, -WINDOW - 1, -WINDOW, WINDOW - 1, WINDOW, 1 << 23, -(1 << 23)];
+        let error = if r.percent(percent_wrong) { r.pick(&wrong) } else { 0 };
+        Self { flags: r.pick(flags), error, has_data: r.percent(40) }
+    }
 }
 
 /// The sequence of a seed.
@@ -52,33 +70,80 @@ pub struct Sequence {
 }
 
 const FLAGS: [u8; 10] = [0x02, 0x02, 0x02, 0x02, 0x10, 0x10, 0x12, 0x11, 0x04, 0x14];
-const CLIENT_PORTS: [u16; 5] = [40_000, 40_001, 61_002, 8080, 40_000];
+/// The flags on an open connection.
+const LATER_FLAGS: [u8; 9] = [0x10, 0x10, 0x11, 0x11, 0x11, 0x04, 0x14, 0x02, 0x12];
+const CLIENT_PORTS: [u16; 10] = [40_000, 40_001, 61_002, 61_002, 65_535, 8080, 511, 512, 1023, 1024];
 const SERVICES: u16 = 3;
 
 /// Generates the sequence of a seed.
 pub fn sequence(seed: u64, plan: &Plan, length: usize) -> Sequence {
     let mut r = Random::new(seed);
-    let ports = if r.percent(25) { 61_000..=61_003 } else { 61_000..=65_535 };
+    let ports = match r.below(100) {
+        0..25 => 61_000..=61_003,
+        25..35 => 30_080..=30_111, // with the NodePorts
+        _ => 61_000..=65_535,
+    };
     let direct_return = r.percent(40);
+    // With few ports, connections often share one.
+    let clients = [40_000, r.pick(&CLIENT_PORTS), r.pick(&CLIENT_PORTS)];
+    let clients = &clients[r.below(3)..];
     let mut events = vec![Event::Services(Box::new(services(&mut r, plan)))];
     while events.len() < length {
         let event = match r.below(100) {
             0..2 => Event::Services(Box::new(services(&mut r, plan))),
-            2..50 => new_packet(&mut r, plan, events.len() as u32),
+            2..5 => {
+                connection(&mut r, plan, clients, &mut events);
+                continue;
+            }
+            5..50 => new_packet(&mut r, plan, clients, events.len() as u32),
+            50..65 => Event::Of(events.len() - 1, sequel(&mut r)),
             _ => Event::Of(r.below(events.len()), sequel(&mut r)),
         };
         events.push(event);
     }
+    events.truncate(length);
     Sequence { ports, direct_return, events }
+}
+
+/// Adds a TCP handshake and some further segments, each with both of its hops.
+fn connection(r: &mut Random, p: &Plan, clients: &[u16], events: &mut Vec<Event>) {
+    let (client, n) = (r.pick(&[p.pod_a, p.outside]), r.below(SERVICES));
+    let other = if client == p.pod_a { (p.outside, 443) } else { (p.pod_b, 8080) };
+    let (server, port) = r.pick(&[(p.balancer, 80 + n), (p.node, 30_080 + n), other]);
+    let syn = Packet::tcp(Ip::new(client, server), r.pick(clients), port, 0x02);
+    let first = events.len();
+    events.push(Event::New(emitted(p, client), syn.with_numbers(number(r), number(r))));
+    events.push(Event::Of(first, Sequel::Onward));
+    let mut last = first;
+    for step in 0..3 + r.below(5) {
+        let event = match step {
+            0 => Event::Of(last + 1, Sequel::Answer(Next::random(r, &[0x12], 0))),
+            1 => Event::Of(last + 1, Sequel::Answer(Next::random(r, &[0x10], 5))),
+            _ if r.percent(20) => {
+                events.extend(r.percent(60).then(|| Event::Services(Box::new(services(r, p)))));
+                Event::Of(first, Sequel::Again(Next::random(r, &[0x02], 50)))
+            }
+            _ if r.percent(40) => Event::Of(last, Sequel::Again(Next::random(r, &LATER_FLAGS, 35))),
+            _ => Event::Of(last + 1, Sequel::Answer(Next::random(r, &LATER_FLAGS, 35))),
+        };
+        last = events.len();
+        events.extend([event, Event::Of(last, Sequel::Onward)]);
+    }
+}
+
+/// An initial sequence number. None is near the time, which entries have until they know a number.
+fn number(r: &mut Random) -> u32 {
+    if r.percent(20) { 0x7fff_fff8 } else { 0x4000_0000 + r.below(0x8000_0000_u32) }
 }
 
 fn sequel(r: &mut Random) -> Sequel {
     match r.below(100) {
-        0..15 => Sequel::Again(r.pick(&FLAGS)),
+        0..15 => Sequel::Again(Next::random(r, &FLAGS, 40)),
         15..25 => Sequel::Edge,
-        25..45 => Sequel::Onward,
-        45..50 => Sequel::Direct,
-        50..75 => Sequel::Answer,
+        25..43 => Sequel::Onward,
+        43..50 => Sequel::Direct,
+        50..67 => Sequel::Answer(Next::random(r, &[0x12], 10)),
+        67..75 => Sequel::Answer(Next::random(r, &LATER_FLAGS, 40)),
         75..87 => Sequel::Error(r.pick(&[IcmpError::PortClosed, IcmpError::TooBig]), r.percent(30)),
         _ => Sequel::Rest(r.percent(40)),
     }
@@ -146,7 +211,7 @@ pub fn forwarded(p: &Plan, dst: IpAddr) -> Program {
     }
 }
 
-fn new_packet(r: &mut Random, p: &Plan, id: u32) -> Event {
+fn new_packet(r: &mut Random, p: &Plan, clients: &[u16], id: u32) -> Event {
     let special: [IpAddr; 3] = match p.node {
         IpAddr::V4(_) => ["169.254.1.1", "127.0.0.1", "255.255.255.255"],
         IpAddr::V6(_) => ["fe80::1", "::ffff:10.244.0.6", "::1"],
@@ -157,11 +222,18 @@ fn new_packet(r: &mut Random, p: &Plan, id: u32) -> Event {
     let pods = [p.pod_a, p.pod_b];
     let client = r.pick(&[p.pod_a, p.pod_b, p.outside, p.outside, p.client(1)]);
     let n = r.below(usize::from(SERVICES)) as u16;
+    let mut sport = r.pick(clients);
     let (program, src, dst, dport) = match r.below(100) {
-        0..60 => {
+        0..52 => {
             let to = r.pick(&fronts);
             let port = if (to == p.node) != r.percent(5) { 30_080 + n } else { 80 + n };
             (emitted(p, client), client, to, port)
+        }
+        52..60 => {
+            // The node's own flows, from the ports of SNAT or of a front end.
+            let (port, peer) = r.pick(&[(sport, 443), (30_080 + n, sport), (30_080 + n, sport)]);
+            sport = port;
+            (forwarded(p, client), p.node, client, peer)
         }
         60..72 => (Program::ToNet, r.pick(&pods), r.pick(&outside), r.pick(&[443, 40_000])),
         72..82 => (Program::FromNet, r.pick(&outside), r.pick(&pods), r.pick(&[8080, 40_000])),
@@ -182,7 +254,7 @@ fn new_packet(r: &mut Random, p: &Plan, id: u32) -> Event {
             (program, src, r.pick(&all), r.pick(&[80, 8080, 30_080, 61_001]))
         }
     };
-    let packet = packet(r, src, dst, dport, id);
+    let packet = packet(r, (src, sport), (dst, dport), id);
     let whole = Headers::of(&packet).is_some_and(|headers| headers.upper.is_some());
     if whole && program == Program::FromNet && pods.contains(&dst) && r.percent(40) {
         // Forwarded here by another node with direct server return.
@@ -195,8 +267,7 @@ fn new_packet(r: &mut Random, p: &Plan, id: u32) -> Event {
     Event::New(program, packet)
 }
 
-fn packet(r: &mut Random, src: IpAddr, dst: IpAddr, dport: u16, id: u32) -> Packet {
-    let sport = r.pick(&CLIENT_PORTS);
+fn packet(r: &mut Random, (src, sport): End, (dst, dport): End, id: u32) -> Packet {
     let mut ip = Ip { id, ..Ip::new(src, dst) };
     if r.percent(12) {
         ip.frag = r.pick(&[0x2000, 0x2000, 0x2003, 3]);
@@ -209,12 +280,8 @@ fn packet(r: &mut Random, src: IpAddr, dst: IpAddr, dport: u16, id: u32) -> Pack
     } else {
         match r.below(100) {
             0..45 => {
-                let mut packet = Packet::tcp(ip, sport, dport, r.pick(&FLAGS));
-                let l4 = packet.l4();
-                packet.0[l4 + 4..l4 + 12].copy_from_slice(&r.number().to_be_bytes());
-                packet.0[l4 + 12] = r.pick(&[0x50, 0x50, 0x60, 0xf0]);
-                packet.0[l4 + 16..l4 + 18].fill(0);
-                packet.seal(16)
+                let packet = Packet::tcp(ip, sport, dport, r.pick(&FLAGS));
+                packet.with_numbers(number(r), number(r)).with_data_offset(r.pick(&[5, 5, 6, 15]))
             }
             45..80 => Packet::udp(ip, sport, dport, r.percent(70)),
             80..87 => Packet::ping(ip, sport),

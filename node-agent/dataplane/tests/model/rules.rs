@@ -13,11 +13,12 @@ use skep_abi::conntrack::state;
 use skep_dataplane::ServiceView;
 
 use super::headers::{
-    Body, Datagram, End, Flow, Headers, Piece, Side, TCP, UDP, Upper, dsr_option, has_room, put_address,
-    put_port,
+    Body, Datagram, End, Flow, Headers, Piece, Segment, Side, TCP, UDP, Upper, dsr_option, has_room,
+    put_address, put_port,
 };
 use super::refusal::refusal;
 use super::services::{Answer, Port, Services};
+use super::state::{has_ended, is_over, next_state, outlasts_syn};
 use crate::common::node::Plan;
 use crate::common::packet::Packet;
 
@@ -30,10 +31,32 @@ pub struct Row {
     pub other: Option<u16>,
     /// Bits of [`state`].
     pub state: u16,
+    /// For TCP, the next sequence numbers of client and server, as far as this entry has them.
+    pub sent: [Option<u32>; 2],
 }
 
+impl Row {
+    const fn new(to: End, other: Option<u16>, state: u16) -> Self {
+        Self { to, other, state, sent: [None; 2] }
+    }
+
+    /// The entry of a new connection without translation.
+    const fn plain() -> Self {
+        Self::new((IpAddr::V6(Ipv6Addr::UNSPECIFIED), 0), None, state::OPENING)
+    }
+
+    /// Whether the node's entry is as expected.
+    pub fn matches(&self, found: &Self) -> bool {
+        let sent = [0, 1].map(|side| self.sent[side].and(found.sent[side]));
+        *self == Self { sent, ..*found }
+    }
+}
+
+/// The kind of an entry, and the packets that it applies to.
+type Key = (u8, Flow);
+
 /// Entries by their [`CtKind`] and the packets they apply to.
-pub type Rows = BTreeMap<(u8, Flow), Row>;
+pub type Rows = BTreeMap<Key, Row>;
 
 /// The attach point of a program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,6 +85,13 @@ enum Stop {
     Drop,
     /// The connection is refused by a reply, or the packet dropped if it cannot have one.
     Refuse,
+}
+
+/// Where a packet enters the node.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Entry {
+    Pod,
+    Uplink,
 }
 
 /// One side of the later fragments of a datagram.
@@ -113,6 +143,11 @@ impl Passing<'_> {
         self.headers = Headers::of(&self.packet).unwrap();
     }
 
+    /// Whether it has ports, or quotes a packet.
+    fn has_connection(&self) -> bool {
+        self.headers.upper.is_some_and(|upper| upper.body != Body::Other)
+    }
+
     fn ported(&self) -> Option<Upper> {
         self.headers.upper.filter(|upper| matches!(upper.body, Body::Ports(_) | Body::Echo { .. }))
     }
@@ -133,7 +168,7 @@ const fn opposite(side: Side) -> Side {
 }
 
 /// The entry that has the state of the connection, and whether these packets are its replies.
-fn state_entry(kind: CtKind, flow: Flow, row: &Row) -> ((u8, Flow), bool) {
+fn state_entry(kind: CtKind, flow: Flow, row: &Row) -> (Key, bool) {
     let other = |port: u16| row.other.unwrap_or(port);
     match kind {
         CtKind::ServiceReply => {
@@ -149,30 +184,6 @@ fn state_entry(kind: CtKind, flow: Flow, row: &Row) -> ((u8, Flow), bool) {
 fn answers_to(flow: Flow, from: End) -> Flow {
     let port = if [1, 58].contains(&flow.protocol) { from.1 } else { flow.dst.1 };
     Flow { src: (flow.dst.0, port), dst: from, ..flow }
-}
-
-/// The state of a connection after a packet, which is an answer of the server or comes from the client.
-fn next_state(state: u16, upper: &Upper, answer: bool) -> u16 {
-    let mark = |seen, bits| if seen { bits } else { 0 };
-    let replied = mark(answer, state::REPLIED);
-    let Body::Ports(flags) = upper.body else { return state | replied };
-    if upper.flow.protocol == UDP {
-        return state | replied;
-    }
-    let (fin, syn, rst) = (flags & 1 != 0, flags & 2 != 0, flags & 4 != 0);
-    let kept = match syn {
-        true if state & (state::FIN | state::RST) != 0 => state::OPENING,
-        false if state & state::REPLIED != 0 => state & !state::OPENING,
-        _ => state,
-    };
-    let of_side = if answer { state::SERVER_FIN } else { state::CLIENT_FIN };
-    kept | mark(fin, state::FIN | of_side) | mark(rst, state::RST) | replied
-}
-
-/// Whether a connection was reset, or closed by both sides.
-const fn has_ended(row: &Row) -> bool {
-    let both = state::CLIENT_FIN | state::SERVER_FIN;
-    row.state & state::RST != 0 || row.state & both == both
 }
 
 impl Node {
@@ -207,6 +218,7 @@ impl Node {
             Program::FromPod(_) | Program::FromNet if self.holds(&p) => Err(Stop::Drop),
             Program::FromPod(pod) => self.send_from_pod(pod, &mut p),
             Program::ToPod(_) => {
+                self.track_own(&p);
                 let _ = self.local_pod(headers.dst).is_some() && self.translate(CtKind::ServiceReply, &mut p);
                 Ok(false)
             }
@@ -266,12 +278,39 @@ impl Node {
         }
     }
 
-    /// A datagram goes to an endpoint's own address: the replies of one through a Service of this node keep their source, too.
-    fn send_directly(&mut self, p: &Passing<'_>) {
-        let Some(back) = p.ported().map(|upper| upper.flow.reversed()) else { return };
-        if back.protocol == UDP && !self.sent_here.contains(&back) {
-            self.rows.remove(&(CtKind::ServiceReply as u8, back));
+    /// Records a packet in the entry with the state of its connection. `own` is the entry with the sequence number of its sender.
+    fn record(&mut self, of_state: Key, own: Key, upper: &Upper, answer: bool) {
+        let Some(old) = self.rows.get(&of_state).map(|row| row.state) else { return };
+        let sent = &mut self.rows.get_mut(&own).unwrap().sent[usize::from(answer)];
+        let mut new = next_state(old, sent, upper, answer);
+        let has_syn = upper.segment.is_some_and(|segment| segment.has(Segment::SYN));
+        if own.0 == CtKind::Direct as u8 && has_syn && new & state::OPENING != 0 {
+            // The entry must not show the peer as the opener if the pod sends a SYN, or gets the answer to one.
+            let by_pod = if answer { upper.opens() || old & state::PICKED_UP != 0 } else { !upper.opens() };
+            new = new & !state::PICKED_UP | if by_pod { state::PICKED_UP } else { 0 };
         }
+        self.rows.get_mut(&of_state).unwrap().state = new;
+    }
+
+    /// Whether these replies come from an endpoint that their connection has left.
+    fn is_former_endpoint(&self, of_state: Key, answers: Flow) -> bool {
+        self.rows.get(&of_state).is_some_and(|row| row.to != answers.src)
+    }
+
+    /// The node sends a datagram from a front end: its answers must not be taken for a client's.
+    fn track_own(&mut self, p: &Passing<'_>) {
+        let Some(answers) = p.ported().map(|upper| upper.flow.reversed()) else { return };
+        if answers.protocol == UDP && answers.dst.0 == self.plan.node && self.services.has(&answers) {
+            self.rows.entry((CtKind::Own as u8, answers)).or_insert(Row::plain());
+        }
+    }
+
+    /// Whether a flow of the node needs another source port, because NAT would take its answers.
+    fn loses_answers(&self, upper: &Upper) -> bool {
+        let (flow, has) = (upper.flow, |kind: CtKind, flow| self.rows.contains_key(&(kind as u8, flow)));
+        let are_taken = has(CtKind::SnatReply, flow.reversed())
+            || flow.protocol == UDP && has(CtKind::Service, flow.reversed());
+        upper.body != Body::Echo { reply: true } && (has(CtKind::Snat, flow) || upper.opens() && are_taken)
     }
 
     /// A pod sends a packet. Returns whether it is redirected to a pod.
@@ -282,16 +321,12 @@ impl Node {
             if p.headers.upper.is_none() {
                 return Err(Stop::Drop);
             }
-            translated =
-                self.translate(CtKind::SnatReply, p) || self.serve(false, p)? || self.move_port(p)?;
+            translated = self.translate(CtKind::SnatReply, p) || self.serve(Entry::Pod, p)?;
             if !translated && p.ported().is_some() && self.services.has_cluster_ip(dst) {
                 return Err(Stop::Refuse);
             }
-        } else if self.is_pod(dst) && self.local_pod(p.headers.src).is_some() && p.ported().is_some() {
-            translated = self.serve(false, p)? || self.move_port(p)?;
-        }
-        if !translated && self.local_pod(p.headers.src).is_some() {
-            self.send_directly(p);
+        } else if self.is_pod(dst) && self.local_pod(p.headers.src).is_some() && p.has_connection() {
+            translated = self.serve(Entry::Pod, p)?;
         }
         let Some(receiver) = self.local_pod(p.headers.dst) else { return Ok(false) };
         let itself = translated && p.headers.src == p.headers.dst;
@@ -307,10 +342,8 @@ impl Node {
     fn receive_from_net(&mut self, p: &mut Passing<'_>) -> Result<(), Stop> {
         let (src, dst) = (p.headers.src, p.headers.dst);
         if self.is_pod(dst) && !self.is_pod(src) {
-            if !self.sent_here(p)? {
-                self.send_directly(p);
-                let opens = |upper: &Upper| matches!(upper.body, Body::Ports(flags) if flags & 0x12 == 0x02);
-                if let Some(upper) = p.ported().filter(opens) {
+            if p.has_connection() && !self.sent_here(p)? && !self.serve(Entry::Uplink, p)? {
+                if let Some(upper) = p.ported().filter(Upper::opens) {
                     self.replaces_ended(upper.flow.reversed(), &upper);
                 }
                 self.track_direct(p);
@@ -321,7 +354,7 @@ impl Node {
             && !self.translate(CtKind::SnatReply, p)
             && !self.is_of_other_proxy(p)
         {
-            self.serve(!self.is_pod(src), p)?;
+            self.serve(Entry::Uplink, p)?;
         }
         Ok(())
     }
@@ -335,14 +368,14 @@ impl Node {
 
     /// An external client connects to a pod's own address, which must reply without SNAT.
     fn track_direct(&mut self, p: &Passing<'_>) {
-        let Some(upper) = p.ported() else { return };
+        let Some(upper) = p.ported().filter(|upper| matches!(upper.body, Body::Ports(_))) else { return };
         let key = (CtKind::Direct as u8, upper.flow.reversed());
         let has_pod = self.local_pod(p.headers.dst).is_some();
-        if let Some(row) = self.rows.get_mut(&key) {
-            row.state = next_state(row.state, &upper, false);
+        if self.rows.contains_key(&key) {
+            self.record(key, key, &upper, false);
         } else if has_pod && !self.continues_direct_return(&upper) {
-            let nowhere = (Ipv6Addr::UNSPECIFIED.into(), 0);
-            self.rows.insert(key, Row { to: nowhere, other: None, state: state::OPENING });
+            let state = state::OPENING | if upper.opens() { 0 } else { state::PICKED_UP };
+            self.rows.insert(key, Row { state, ..Row::plain() });
         }
     }
 
@@ -359,12 +392,12 @@ impl Node {
         let flow = Flow { dst: service, ..upper.flow };
         let back = (CtKind::ServiceReply as u8, upper.flow.reversed());
         let same = self.rows.get(&back).is_some_and(|row| row.to == service);
-        if protocol != UDP || !same || !self.continues_direct_return(&upper) {
+        if !same || !self.continues_direct_return(&upper) {
             if self.other_connection(flow, pod).is_some() {
                 return Err(Stop::Drop);
             }
-            self.rows.insert(back, Row { to: service, other: None, state: 0 });
-            let row = Row { to: pod, other: None, state: state::OPENING };
+            self.rows.insert(back, Row::new(service, None, 0));
+            let row = Row::new(pod, None, state::OPENING);
             self.rows.insert((CtKind::Service as u8, flow), row);
             self.tracked.insert(flow, (Port::default(), true));
             self.sent_here.insert(upper.flow.reversed());
@@ -376,11 +409,13 @@ impl Node {
     /// Whether a packet to a pod belongs to a connection that another node forwarded here, whose state it then updates.
     fn continues_direct_return(&mut self, upper: &Upper) -> bool {
         let back = upper.flow.reversed();
-        let row =
-            self.rows.get(&(CtKind::ServiceReply as u8, back)).filter(|_| self.sent_here.contains(&back));
+        // To the pod, a direct connection with another port looks the same.
+        let has_no_service = |row: &&Row| self.sent_here.contains(&back) || row.to == back.src;
+        let row = self.rows.get(&(CtKind::ServiceReply as u8, back)).filter(has_no_service);
         let Some(row) = row else { return false };
-        if let Some(kept) = self.rows.get_mut(&state_entry(CtKind::ServiceReply, back, row).0) {
-            kept.state = next_state(kept.state, upper, false);
+        let key = state_entry(CtKind::ServiceReply, back, row).0;
+        if !self.is_former_endpoint(key, back) {
+            self.record(key, key, upper, false);
         }
         true
     }
@@ -436,23 +471,24 @@ impl Node {
             return Ok(());
         };
         if of_pod {
-            let direct = self.rows.get_mut(&(CtKind::Direct as u8, flow));
-            let known = direct.map(|row| row.state = next_state(row.state, &upper, true)).is_some();
-            if known || body == (Body::Echo { reply: true }) {
+            let direct = (CtKind::Direct as u8, flow);
+            self.record(direct, direct, &upper, true);
+            if self.rows.contains_key(&direct) || body == (Body::Echo { reply: true }) {
                 self.keep_fragments(&upper, p);
                 return Ok(());
             }
         } else if self.is_cluster_ip(dst) {
             return if self.services.has(&flow) { Err(Stop::Drop) } else { Ok(()) };
-        } else {
-            let opens = matches!(body, Body::Ports(flags) if flags & 0x12 == 0x02);
-            if src == self.plan.node
-                || opens && self.replaces_ended(flow.reversed(), &upper)
-                || !self.sent_to_backend(&flow)
-                || self.has_direct_return(&upper, p)
-            {
+        } else if src == self.plan.node {
+            if !self.loses_answers(&upper) {
+                self.track_own(p);
                 return Ok(());
             }
+        } else if upper.opens() && self.replaces_ended(flow.reversed(), &upper)
+            || !self.sent_to_backend(&flow)
+            || self.has_direct_return(&upper, p)
+        {
+            return Ok(());
         }
         self.snat(p)
     }
@@ -485,14 +521,24 @@ impl Node {
             return false;
         };
         let (state_entry, answer) = state_entry(kind, upper.flow, &row);
-        if kind == CtKind::ServiceReply && self.replaces_ended(upper.flow, &upper) {
+        let is_former = kind == CtKind::ServiceReply && self.is_former_endpoint(state_entry, upper.flow);
+        if kind == CtKind::ServiceReply && !is_former && self.replaces_ended(upper.flow, &upper)
+            || kind == CtKind::SnatReply && upper.body == (Body::Echo { reply: false })
+        {
             return false;
         }
         let unseen = kind == CtKind::Service && self.is_answered_elsewhere(&upper, &row);
-        if let Some(kept) = self.rows.get_mut(&state_entry) {
-            kept.state = next_state(kept.state | if unseen { state::REPLIED } else { 0 }, &upper, answer);
-            // Nor is it seen whether the server has closed the connection, too.
-            kept.state &= if unseen { !state::CLIENT_FIN } else { u16::MAX };
+        if let Some(kept) = self.rows.get_mut(&state_entry).filter(|_| unseen) {
+            // A SYN may begin another connection, and a client that continues has received an answer.
+            let begins = upper.segment.is_some_and(|segment| segment.has(Segment::SYN));
+            kept.state &= !if begins { state::CLIENT_POSITION } else { state::ASKED_AGAIN };
+            kept.state |= if begins { 0 } else { state::REPLIED };
+        }
+        if !is_former {
+            self.record(state_entry, (kind as u8, upper.flow), &upper, answer);
+        }
+        if let Some(kept) = self.rows.get_mut(&state_entry).filter(|_| unseen) {
+            kept.state &= !state::CLIENT_FIN; // it is not seen whether the server closes the connection, too
         }
         if upper.piece == Piece::First {
             self.pieces.insert(key, Some(row.to.0));
@@ -508,10 +554,8 @@ impl Node {
         let back = (CtKind::ServiceReply as u8, answers);
         let Some(row) = self.rows.get(&back) else { return false };
         let ended = state_entry(CtKind::ServiceReply, answers, row).0;
-        let opens = answers.protocol != UDP && matches!(upper.body, Body::Ports(flags) if flags & 2 != 0);
-        let is_first = matches!(upper.body, Body::Ports(flags) if flags & 0x10 == 0);
-        let gives_way = |row: &Row| has_ended(row) || is_first && row.state & state::FIN != 0;
-        if !opens || !self.rows.get(&ended).is_some_and(gives_way) {
+        let opens = upper.segment.is_some_and(|segment| segment.has(Segment::SYN));
+        if !opens || !self.rows.get(&ended).is_some_and(|row| is_over(row.state)) {
             return false;
         }
         self.rows.remove(&back);
@@ -520,12 +564,12 @@ impl Node {
         true
     }
 
-    /// Whether a client continues a connection whose replies do not pass this node: it must have received one.
+    /// Whether the replies to a packet do not pass this node.
     fn is_answered_elsewhere(&self, upper: &Upper, row: &Row) -> bool {
-        let (flow, begins) = (upper.flow, matches!(upper.body, Body::Ports(flags) if flags & 2 != 0));
+        let flow = upper.flow;
         let client = (flow.src.0, row.other.unwrap_or(flow.src.1));
         let back = self.rows.get(&(CtKind::ServiceReply as u8, Flow { src: row.to, dst: client, ..flow }));
-        !begins && back.is_some_and(|back| back.state & state::DIRECT_RETURN != 0)
+        back.is_some_and(|back| back.state & state::DIRECT_RETURN != 0)
     }
 
     /// Translates an ICMP error like replies to the packet that it quotes, so that each side sees the packet it sent.
@@ -556,16 +600,18 @@ impl Node {
         true
     }
 
-    /// Sends a packet for a Service to an endpoint; false if it is for none.
-    fn serve(&mut self, outside: bool, p: &mut Passing<'_>) -> Result<bool, Stop> {
+    /// Sends a packet for a Service to an endpoint, or gives a direct one another source port; false if it stays as it is.
+    fn serve(&mut self, entry: Entry, p: &mut Passing<'_>) -> Result<bool, Stop> {
         let Some(upper) = p.ported() else { return Ok(self.translate(CtKind::Service, p)) };
-        let Body::Ports(flags) = upper.body else { return Ok(false) };
-        let flow = upper.flow;
-        let begins = flow.protocol == 17 || flags & 0x12 == 0x02;
-        // A direct connection with another source port has no Service that could lose the endpoint.
+        let Body::Ports(_) = upper.body else { return Ok(false) };
+        let (flow, begins) = (upper.flow, upper.opens());
+        let outside = entry == Entry::Uplink && !self.is_pod(flow.src.0);
         let key = (CtKind::Service as u8, flow);
-        let is_direct = self.rows.get(&key).is_some_and(|row| row.to == flow.dst && row.other.is_some());
-        let continues = self.tracked.get(&flow).is_some_and(|(_, lost)| is_direct || !(begins && *lost));
+        // A direct connection with another source port has no Service that could lose the endpoint.
+        let stays = self.rows.get(&key).is_some_and(|row| {
+            row.to == flow.dst && row.other.is_some() || flow.protocol == TCP && outlasts_syn(row.state)
+        });
+        let continues = self.tracked.get(&flow).is_some_and(|(_, lost)| stays || !(begins && *lost));
         if continues && self.keeps_replies(flow) {
             return Ok(self.translate(CtKind::Service, p));
         }
@@ -573,45 +619,68 @@ impl Node {
             return Ok(false); // it may belong to a connection of the node itself
         }
         let (port, answer) = self.services.answer(&flow, outside);
+        let own = (CtKind::Own as u8, flow);
         let allowed = match answer {
-            Answer::NoService => return Ok(false),
+            Answer::NoService => return self.move_port(&upper, p),
+            _ if self.rows.contains_key(&own) => {
+                self.record(own, own, &upper, true);
+                return Ok(false);
+            }
             Answer::Refused => return Err(Stop::Refuse),
             Answer::Dropped => return Err(Stop::Drop),
             Answer::Any(allowed) => allowed,
         };
         let chosen = p.chosen.get(&key).filter(|row| allowed.contains(&row.to));
         let to = chosen.map_or_else(|| *allowed.first().unwrap(), |row| row.to);
-        self.open(flow, to, port, p)?;
+        let is_shared = self.other_connection(flow, to).is_some()
+            || entry == Entry::Uplink && self.is_open_directly(Flow { src: to, dst: flow.src, ..flow });
+        self.open(flow, to, port, is_shared, p)?;
         self.services.chosen(&flow, outside, to);
         Ok(true)
     }
 
-    /// Gives a pod's direct TCP connection to an endpoint another source port, if an open connection through a Service has its own.
-    fn move_port(&mut self, p: &mut Passing<'_>) -> Result<bool, Stop> {
-        let Some(Upper { flow, body: Body::Ports(flags), .. }) = p.ported() else { return Ok(false) };
-        let opens = flow.protocol == TCP && flags & 0x12 == 0x02 && flow.src.0 != flow.dst.0;
-        if !opens || self.other_connection(flow, flow.dst).is_none_or(has_ended) {
+    /// Whether these packets of a pod answer an open connection to its own address.
+    fn is_open_directly(&self, answers: Flow) -> bool {
+        self.rows.get(&(CtKind::Direct as u8, answers)).is_some_and(|row| !has_ended(row.state))
+    }
+
+    /// Gives a direct connection to an endpoint another source port, if an open connection through a Service has its own.
+    fn move_port(&mut self, upper: &Upper, p: &mut Passing<'_>) -> Result<bool, Stop> {
+        let flow = upper.flow;
+        // With direct server return, the packets of that connection look like this one.
+        let opens = upper.opens() && flow.src.0 != flow.dst.0 && !self.sent_here.contains(&flow.reversed());
+        if !opens || self.other_connection(flow, flow.dst).is_none_or(|row| is_over(row.state)) {
             return Ok(false);
         }
-        self.open(flow, flow.dst, Port::default(), p)?;
+        self.open(flow, flow.dst, Port::default(), true, p)?;
         Ok(true)
     }
 
-    /// Tracks a new connection to an endpoint, and translates its first packet.
-    fn open(&mut self, flow: Flow, to: End, port: Port, p: &mut Passing<'_>) -> Result<(), Stop> {
+    /// Tracks a new connection to an endpoint, and translates its first packet. `is_shared` if another one has its source port.
+    fn open(
+        &mut self,
+        flow: Flow,
+        to: End,
+        port: Port,
+        is_shared: bool,
+        p: &mut Passing<'_>,
+    ) -> Result<(), Stop> {
         let key = (CtKind::Service as u8, flow);
+        let answers = |port| Flow { src: to, dst: (flow.src.0, port), ..flow };
+        let has = |kind: CtKind, port| self.rows.contains_key(&(kind as u8, answers(port)));
+        let is_free =
+            |port| port != flow.src.1 && !has(CtKind::ServiceReply, port) && !has(CtKind::Direct, port);
         let chosen = p.chosen.get(&key).filter(|row| row.to == to).and_then(|row| row.other);
-        let client = self.other_port(flow, to, chosen)?;
-        let answers = Flow { src: to, dst: (flow.src.0, client.unwrap_or(flow.src.1)), ..flow };
-        let back = Row { to: flow.dst, other: client.map(|_| flow.src.1), state: 0 };
+        let client = is_shared.then(|| self.free_port(flow, chosen, is_free)).transpose()?;
+        let answers = answers(client.unwrap_or(flow.src.1));
+        let back = Row::new(flow.dst, client.map(|_| flow.src.1), 0);
         self.rows.insert((CtKind::ServiceReply as u8, answers), back);
         self.sent_here.remove(&answers);
-        self.rows.insert(key, Row { to, other: client, state: state::OPENING });
         self.tracked.insert(flow, (port, false));
+        let row = Row::new(to, client, state::OPENING);
+        self.rows.insert(key, row);
         self.translate(CtKind::Service, p);
-        if let Some(row) = self.rows.get_mut(&key) {
-            row.state = state::OPENING; // the packet that opens a connection does not change its state
-        }
+        self.rows.insert(key, row); // the packet that opens a connection does not change its state
         Ok(())
     }
 
@@ -619,18 +688,9 @@ impl Node {
     fn keeps_replies(&mut self, flow: Flow) -> bool {
         let row = self.rows[&(CtKind::Service as u8, flow)];
         let answers = Flow { src: row.to, dst: (flow.src.0, row.other.unwrap_or(flow.src.1)), ..flow };
-        let own = Row { to: flow.dst, other: row.other.map(|_| flow.src.1), state: 0 };
+        let own = Row::new(flow.dst, row.other.map(|_| flow.src.1), 0);
         let back = self.rows.entry((CtKind::ServiceReply as u8, answers)).or_insert(own);
         back.to == flow.dst && back.other.unwrap_or(answers.dst.1) == flow.src.1
-    }
-
-    /// The client's port as the endpoint sees it, if its own belongs to another active connection with that endpoint.
-    fn other_port(&self, flow: Flow, to: End, chosen: Option<u16>) -> Result<Option<u16>, Stop> {
-        if self.other_connection(flow, to).is_none() {
-            return Ok(None);
-        }
-        let answers = |port| (CtKind::ServiceReply as u8, Flow { src: to, dst: (flow.src.0, port), ..flow });
-        self.free_port(flow.src.1, chosen, |port| self.rows.contains_key(&answers(port))).map(Some)
     }
 
     /// The entry of another active connection between client and endpoint, whose replies would look the same.
@@ -642,15 +702,27 @@ impl Node {
         self.rows.get(&key).filter(|row| key.1 != flow && lives(row))
     }
 
-    /// An allocated port: the connection's own if possible, else the kernel's choice if that was free.
-    fn free_port(&self, own: u16, chosen: Option<u16>, taken: impl Fn(u16) -> bool) -> Result<u16, Stop> {
-        let free = |port: &u16| self.ports.contains(port) && !taken(*port);
-        if let Some(port) = Some(own).filter(free).or(chosen.filter(free)) {
-            return Ok(port);
+    /// A new source port for a flow: its own if possible, else the kernel's choice if that was free.
+    fn free_port(&self, flow: Flow, chosen: Option<u16>, is_free: impl Fn(u16) -> bool) -> Result<u16, Stop> {
+        let own = flow.src.1;
+        let is_privileged = own < 1024 && [TCP, UDP].contains(&flow.protocol);
+        let ports = match own {
+            _ if !is_privileged => self.ports.clone(),
+            ..512 => 1..=511,
+            _ => 600..=1023,
+        };
+        // If a pod reaches itself, the node may have a flow from this port to the same server.
+        if (is_privileged || ports.contains(&own)) && is_free(own) && flow.src.0 != flow.dst.0 {
+            return Ok(own);
         }
-        // The kernel tries 16 ports: with a quarter of them in use, all fail once in 4 billion times.
-        let crowded = self.ports.clone().filter(|port| taken(*port)).count() * 4 >= self.ports.len();
-        self.ports.clone().find(free).filter(|_| !crowded).ok_or(Stop::Drop)
+        let common = *ports.start()..=ports.end() - ports.len() as u16 / 32;
+        // The kernel tries 24 of them, which do not all fail with less than a quarter in use. Only then it tries the spare ones.
+        let crowded = common.clone().filter(|port| !is_free(*port)).count() * 4 >= common.len();
+        let mut usable = if crowded { ports } else { common };
+        match chosen.filter(|port| usable.contains(port) && is_free(*port)) {
+            Some(port) => Ok(port),
+            None => usable.find(|port| is_free(*port)).filter(|_| !crowded).ok_or(Stop::Drop),
+        }
     }
 
     /// SNAT to the node's address, with an allocated port.
@@ -664,13 +736,16 @@ impl Node {
         if !self.rows.contains_key(&key) {
             let chosen = p.chosen.get(&key).map(|row| row.to.1);
             let answers = |port| (CtKind::SnatReply as u8, answers_to(flow, (node, port)));
-            let port = self.free_port(flow.src.1, chosen, |port| self.rows.contains_key(&answers(port)))?;
-            self.rows.insert(answers(port), Row { to: flow.src, other: None, state: state::OPENING });
-            self.rows.insert(key, Row { to: (node, port), other: None, state: 0 });
+            let is_free =
+                |port| !self.rows.contains_key(&answers(port)) && !self.services.has(&answers(port).1);
+            let port = self.free_port(flow, chosen, is_free)?;
+            let rows = [
+                (answers(port), Row::new(flow.src, None, state::OPENING)),
+                (key, Row::new((node, port), None, 0)),
+            ];
+            self.rows.extend(rows);
             self.translate(CtKind::Snat, p);
-            if let Some(row) = self.rows.get_mut(&answers(port)) {
-                row.state = state::OPENING;
-            }
+            self.rows.extend(rows); // as in `open`
             return Ok(());
         }
         self.translate(CtKind::Snat, p);

@@ -1,8 +1,8 @@
 //! Packets that follow others: the same again, replies, ICMP errors, later fragments.
 
 use super::Observed;
-use super::headers::{Body, Headers, Piece, TCP, UDP};
-use super::random::{Sequel, emitted, forwarded};
+use super::headers::{Body, Headers, Piece, Segment, TCP, UDP};
+use super::random::{Next, Sequel, emitted, forwarded};
 use super::rules::Program;
 use crate::common::node::Plan;
 use crate::common::packet::{Ip, Packet};
@@ -20,15 +20,18 @@ const fn places(protocol: u8) -> (usize, usize) {
 pub fn sequel(plan: &Plan, observed: &Observed, sequel: Sequel) -> Option<(Program, Packet)> {
     let left = observed.left.as_ref();
     match sequel {
-        Sequel::Again(flags) => Some((observed.program, again(&observed.arrived, flags))),
+        Sequel::Again(next) => {
+            let numbers = segment(&observed.arrived).map(|last| (last.end(), last.acknowledged));
+            Some((observed.program, with(observed.arrived.clone(), numbers, next)))
+        }
         Sequel::Edge => Some((observed.program, edge(&observed.arrived, left?)?)),
         Sequel::Onward => Some((forwarded(plan, Headers::of(left?)?.dst), left?.clone())),
-        Sequel::Direct => {
-            matches!(observed.program, Program::FromPod(_)).then_some((observed.program, left?.clone()))
-        }
-        Sequel::Answer => {
+        Sequel::Direct => matches!(observed.program, Program::FromPod(_) | Program::FromNet)
+            .then_some((observed.program, left?.clone())),
+        Sequel::Answer(next) => {
             ported(left?)?;
-            let answer = left?.answer();
+            let numbers = segment(left?).map(|last| (last.acknowledged, last.end()));
+            let answer = with(left?.answer(), numbers, next);
             Some((emitted(plan, answer.src()), answer))
         }
         Sequel::Error(trouble, by_router) => {
@@ -54,14 +57,17 @@ fn ported(packet: &Packet) -> Option<(u8, usize)> {
     matches!(upper.body, Body::Ports(_) | Body::Echo { .. }).then_some((upper.flow.protocol, upper.at))
 }
 
-fn again(packet: &Packet, flags: u8) -> Packet {
-    let mut packet = packet.clone();
-    if let Some((TCP, at)) = ported(&packet) {
-        packet.0[at + 13] = flags;
-        packet.0[at + 16..at + 18].fill(0);
-        packet = packet.seal(16);
-    }
-    packet
+fn segment(packet: &Packet) -> Option<Segment> {
+    Headers::of(packet)?.upper?.segment
+}
+
+/// Changes a TCP segment, given its right sequence and acknowledgment numbers.
+fn with(mut packet: Packet, numbers: Option<(u32, u32)>, next: Next) -> Packet {
+    let Some((number, acknowledged)) = numbers else { return packet };
+    let at = packet.l4();
+    packet.0[at + 13] = next.flags;
+    let packet = packet.with_numbers(number.wrapping_add_signed(next.error), acknowledged);
+    packet.with_data_offset(if next.has_data { 5 } else { 6 })
 }
 
 /// Adds the checksum of the translated packet to its data, which makes it zero; UDP must not send that.
@@ -95,6 +101,7 @@ pub fn describe(packet: &Packet) -> String {
         },
     );
     let about = quoted.map(|upper| format!(" about {:?} > {:?}", upper.flow.src, upper.flow.dst));
+    let numbers = upper.segment.map(|it| format!(" {}..{}", it.number, it.end())).unwrap_or_default();
     let (body, piece, about) = (upper.body, upper.piece, about.unwrap_or_default());
-    format!("{:?} > {:?} protocol {} {body:?} {piece:?}{about}", flow.src, flow.dst, flow.protocol)
+    format!("{:?} > {:?} protocol {} {body:?} {piece:?}{numbers}{about}", flow.src, flow.dst, flow.protocol)
 }
