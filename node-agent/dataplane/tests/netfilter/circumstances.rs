@@ -105,6 +105,15 @@ impl Case<'_> {
         self.earlier.iter().any(|it| it.index == done.index && is_it(*it))
     }
 
+    /// Whether a server has answered the port of an action before, after the timeout for UDP.
+    pub(super) fn follows_late_answer(&self, done: Done) -> bool {
+        let is_late = |it: Done| {
+            self.request(it).is_some() && self.of_port(done).any(|first| first.time + UDP_TIMEOUT < it.time)
+        };
+        self.of_port(done)
+            .any(|it| it.step < done.step && matches!(it.action, Action::Answer(_)) && is_late(it))
+    }
+
     /// Whether another socket had the port of an action's socket, or has it now.
     pub(super) fn is_port_reused(&self, done: Done) -> bool {
         self.of_port(done).any(|it| it.index != done.index)

@@ -6,7 +6,7 @@ use super::cluster::{Family, Host, Target};
 use super::programs::Event;
 use super::sequence::{Action, Bind, Flags, Number, Protocol, Side};
 use super::verdict::Difference::{self, *};
-use super::verdict::{Case, Done, UDP_TIMEOUT};
+use super::verdict::{Case, Done};
 
 /// What follows a difference.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -40,11 +40,7 @@ const IMPROVEMENTS: &[Known] = &[
         name: "better: an answer or an ICMP error arrives after netfilter has forgotten the flow",
         differences: &[Events, Quote],
         then: Then::GoOn,
-        applies: |case, done| {
-            let is_quoted =
-                case.skep.quoted.is_none_or(|to| Some(to) == done.target.map(|it| it.address(case.family)));
-            case.is_late(done) && case.works(case.skep) && is_quoted
-        },
+        applies: |case, done| case.is_late(done) && case.works(case.skep),
     },
     Known {
         name: "better: a connection outlasts a stray segment",
@@ -82,6 +78,17 @@ const IMPROVEMENTS: &[Known] = &[
 
 /// Where nothing works behind netfilter either.
 const FAILURES: &[Known] = &[
+    Known {
+        name: "neither: a new connection from its port ends one that has been half closed for an hour",
+        differences: &[Events],
+        then: Then::Stop,
+        applies: |case, done| {
+            let is_old = |it: Done| case.is_half_closed(Done { time: done.time, ..it });
+            matches!(done.action, Action::Connect(_))
+                && case.arrivals().is_some()
+                && case.twins(done).any(is_old)
+        },
+    },
     Known {
         name: "neither: an answer to a forgotten flow goes astray",
         differences: &[Events, Quote],
@@ -142,7 +149,7 @@ const FAILURES: &[Known] = &[
     },
 ];
 
-/// Where Skep does worse than netfilter: because it translates addresses in the sockets of the node and in UDP sockets to port 53, because
+/// Where Skep does worse than netfilter, mostly because it translates addresses in the sockets of the node and in UDP sockets to port 53, because
 /// it keeps no entry for most flows without NAT, or because it changes fewer ports.
 const LIMITS: &[Known] = &[
     Known {
@@ -223,7 +230,12 @@ const LIMITS: &[Known] = &[
         name: "worse: of two flows from one port to one server, one gets another port",
         differences: &[SourcePort],
         then: Then::GoOn,
-        applies: |case, done| case.twins(done).next().is_some(),
+        applies: |case, done| {
+            let may_open = |it: Done| {
+                it.target != done.target && matches!(it.action, Action::Stray(Side::Client, Flags::Syn, _))
+            };
+            case.twins(done).next().is_some() || case.of_port(done).any(may_open)
+        },
     },
     Known {
         // netfilter does the same without `fully-random`.
@@ -245,54 +257,39 @@ const LIMITS: &[Known] = &[
                     .is_some_and(|to| to.address(case.family).ip() == Host::Node.address(case.family))
         },
     },
-];
-
-/// Faults that are not mended yet.
-const OPEN: &[Known] = &[
     Known {
-        name: "fault: the answer of a server on the node to a socket with a front end's port gets DNAT",
+        name: "worse: a UDP flow that has got another port loses late answers",
+        differences: &[Events],
+        then: Then::GoOn,
+        applies: |case, done| case.is_late(done) && done.is_direct() && case.twins(done).next().is_some(),
+    },
+    Known {
+        // The late answer has begun a flow to that front end.
+        name: "worse: after a late answer, the node's flow from a front end's port gets no more",
         differences: &[Events],
         then: Then::Stop,
         applies: |case, done| {
             done.is_reaction()
-                && done.has_front_port()
                 && done.client.host == Host::Node
-                && case.servers(done) == [Host::Node]
-        },
-    },
-    Known {
-        name: "fault: the answer to a fragmented IPv6 datagram from a front end's port gets DNAT",
-        differences: &[Events],
-        then: Then::Stop,
-        applies: |case, done| {
-            done.is_reaction()
                 && done.has_front_port()
-                && done.client.host == Host::Node
-                && done.client.is_large
-                && case.family == Family::V6
+                && case.follows_late_answer(done)
         },
     },
     Known {
-        name: "fault: a stray SYN to a connection of the node from a front end's port gets DNAT",
+        // The late answer has begun a flow with SNAT.
+        name: "worse: after a pod's late answer, its ICMP error about a direct flow is lost",
         differences: &[Events],
-        then: Then::Stop,
+        then: Then::GoOn,
         applies: |case, done| {
-            done.has_front_port()
-                && case
-                    .of_port(done)
-                    .any(|it| matches!(it.action, Action::Stray(Side::Server, Flags::Syn, _)))
+            matches!(done.action, Action::Reject(_))
+                && done.is_direct()
+                && case.follows_late_answer(done)
+                && case.skep.events.is_empty()
         },
     },
     Known {
-        name: "fault: a flow with SNAT and a socket of the node have the same source",
-        differences: &[Events, Continuity],
-        then: Then::Stop,
-        applies: |case, done| {
-            case.rivals(done).any(|it| [it.client.host, done.client.host].contains(&Host::Node))
-        },
-    },
-    Known {
-        name: "fault: a socket that is bound to 127.0.0.1 does not reach a host port there",
+        // It would need `route_localnet` on the interfaces of pods.
+        name: "worse: a socket that is bound to 127.0.0.1 does not reach a host port there",
         differences: &[Events],
         then: Then::Stop,
         applies: |case, done| {
@@ -300,7 +297,7 @@ const OPEN: &[Known] = &[
         },
     },
     Known {
-        name: "fault: a fragmented IPv6 packet is not refused",
+        name: "worse: a fragmented IPv6 packet is dropped instead of refused",
         differences: &[Events],
         then: Then::GoOn,
         applies: |case, done| {
@@ -312,63 +309,27 @@ const OPEN: &[Known] = &[
         },
     },
     Known {
-        name: "fault: a reset near the right number ends a half-closed connection",
+        // netfilter counts it, too, but keeps the port of a closed connection for longer.
+        name: "worse: a stray FIN ahead of the data ends a connection earlier",
         differences: &[Events],
         then: Then::Stop,
         applies: |case, done| {
-            case.of_port(done).any(|it| matches!(it.action, Action::Shutdown(_) | Action::Close(_))) && case.of_port(done).any(|it| matches!(it.action, Action::Stray(_, Flags::Rst | Flags::RstAck, at) if at != Number::Far))
+            case.of_port(done).any(|it| matches!(it.action, Action::Stray(_, Flags::FinAck, Number::Ahead)))
         },
     },
     Known {
-        name: "fault: a FIN near the right number counts",
+        name: "worse: a UDP socket that is connected to a host port at 127.0.0.1 takes its port on the node's address",
         differences: &[Events],
         then: Then::Stop,
         applies: |case, done| {
-            case.of_port(done)
-                .any(|it| matches!(it.action, Action::Stray(_, Flags::FinAck, at) if at != Number::Far))
-        },
-    },
-    Known {
-        name: "fault: a ping to the node is taken for the answer to a pod's",
-        differences: &[Events],
-        then: Then::Stop,
-        applies: |_, done| {
-            done.client.protocol == Protocol::Ping
-                && done.server.is_some_and(|at| {
-                    Host::PODS.contains(&at)
-                        && done.target != Some(Target::Direct(at))
-                        && done.target != Some(Target::Closed(at))
-                })
-        },
-    },
-    Known {
-        name: "fault: a connected UDP socket is aborted for a Service that it has left",
-        differences: &[Events],
-        then: Then::Stop,
-        applies: |case, done| {
-            case.skep.events == done.fails_with(Errno::ECONNABORTED)
-                && case.follows(done, |it| it.is_udp_in_socket() && it.target != done.target)
-        },
-    },
-    Known {
-        name: "fault: an ICMP error about a direct flow beside one with NAT is lost",
-        differences: &[Events],
-        then: Then::GoOn,
-        applies: |case, done| {
-            let has_nat = case.twins(done).next().is_some()
-                || case.of_port(done).any(|it| {
-                    it.is_reaction() && case.of_port(done).any(|first| first.time + UDP_TIMEOUT < it.time)
-                });
-            matches!(done.action, Action::Complain(_) | Action::Reject(_))
-                && done.is_direct()
-                && has_nat
-                && case.skep.events.is_empty()
+            !case.skep.is_done
+                && case.of_port(done).any(|it| matches!(it.action, Action::Connect(Target::Loopback(_))))
         },
     },
 ];
 
 pub(super) fn find(difference: Difference, case: &Case) -> Option<&'static Known> {
     let done = case.done.or_else(|| case.aborted())?;
-    let mut all = [IMPROVEMENTS, FAILURES, LIMITS, OPEN].into_iter().flatten();
+    let mut all = [IMPROVEMENTS, FAILURES, LIMITS].into_iter().flatten();
     all.find(|known| known.differences.contains(&difference) && (known.applies)(case, done))
 }

@@ -82,7 +82,8 @@ impl Case<'_> {
             (_, Action::Stray(..)) => (0, vec![]),
             _ => return false,
         };
-        outcome.arrivals.len() == arrivals && outcome.events == events
+        (outcome.arrivals.len(), &outcome.events) == (arrivals, &events)
+            && outcome.quoted.is_none_or(|to| Some(to) == address)
     }
 
     /// The last datagram of an action's socket to its target that has arrived.
