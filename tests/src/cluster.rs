@@ -15,9 +15,9 @@ use xtask::api::{Api, condition, elements};
 use xtask::cluster::lan::Lan;
 use xtask::cluster::program::{self, AGENT, CONTAINERD, DNS, on_node, process_name};
 use xtask::cluster::{ClusterProcess, Config, Node, down, processes, record, up};
-use xtask::kernel;
 use xtask::layout::Layout;
 use xtask::proc::{Process, daemon};
+use xtask::{busy, kernel};
 
 use crate::LoadClient;
 use crate::number::{self, NUMBERS};
@@ -217,7 +217,8 @@ impl TestCluster {
         let layout = Layout::find();
         let kubectl = xtask::kubectl::recent(&layout)?;
         let config = record::create(|_| adjust(Self::plan()?.0).and_then(of_right_class))?;
-        match prepare(&config).and_then(|()| up::up(&config, &layout)) {
+        let start = if busy::is_wanted() { busy::up } else { up::up };
+        match prepare(&config).and_then(|()| start(&config, &layout)) {
             Ok(api) => Ok(TestCluster { config, layout, api, kubectl }),
             Err(error) => {
                 // Removing the cluster deletes the logs.
@@ -575,6 +576,10 @@ impl Drop for TestCluster {
             // Removing the cluster deletes the logs.
             eprintln!("{}", logs(&self.config, 40));
         }
+        // A cluster without nodes, or one that the test has removed, has no maps.
+        let is_busy = busy::is_wanted() && self.config.pins().exists() && !std::thread::panicking();
+        let checked = if is_busy { busy::check(&self.config) } else { Ok(()) };
         let _ = down::down(&self.config, false);
+        assert!(checked.is_ok(), "{checked:?}");
     }
 }

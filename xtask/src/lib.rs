@@ -3,6 +3,7 @@
 //! The end-to-end tests use this library, so their clusters are started by the same code as those of users.
 
 pub mod bench;
+pub mod busy;
 pub mod calls;
 pub mod cli;
 pub mod clients;

@@ -5,6 +5,7 @@
 //! pod.
 
 pub mod args;
+pub mod crowd;
 pub mod http;
 pub mod load;
 pub mod reach;

@@ -23,7 +23,7 @@ use crate::cluster::{self, Config, down, up};
 use crate::layout::Layout;
 use crate::prereq::Prerequisite;
 use crate::ui::Step;
-use crate::{builder, prereq};
+use crate::{builder, busy, prereq};
 use beside_kubelet::Role;
 use group::Group;
 use images::Extent;
@@ -94,6 +94,9 @@ pub struct ConformanceArgs {
     /// Argument for all agents, such as `--host-routing=kernel`; can be repeated.
     #[arg(long = "agent-arg", value_name = "ARG", allow_hyphen_values = true)]
     agent_args: Vec<String>,
+    /// Run the tests beside a neighbour that keeps the eBPF maps of all nodes at their limits.
+    #[arg(long, conflicts_with_all = ["against", "emulate"])]
+    busy: bool,
     /// Time limit for all tests, in minutes.
     #[arg(long, default_value_t = 60)]
     timeout: u32,
@@ -183,7 +186,7 @@ pub fn run(layout: &Layout, args: &ConformanceArgs) -> Result<ExitCode> {
         let config = create()?;
         let work =
             |config: &Config, _: &Path| gateway::run(layout, config, &suite, args, &selection, &reports);
-        let gateway::Run { version, known, mut report } = on_cluster(layout, &config, args.keep, work)?;
+        let gateway::Run { version, known, mut report } = on_cluster(layout, &config, args, work)?;
         gateway::fail_dropped_tests(&Ledger::read(&layout.root.join(record))?, &known, &mut report);
         return conclude(&version, commit, &known, &report);
     }
@@ -224,7 +227,7 @@ pub fn run(layout: &Layout, args: &ConformanceArgs) -> Result<ExitCode> {
         Some((programs, role)) => beside_kubelet::start(layout, &programs, create, role, args.keep)
             .and_then(|cluster| work(&cluster.config, cluster.kubeconfig())),
         None if args.emulate => suite.run_emulated(layout, &archives, &reports, &selection, args.timeout),
-        None => on_cluster(layout, &create()?, args.keep, work),
+        None => on_cluster(layout, &create()?, args, work),
     }?;
     if args.group.has_idle_tests() {
         known = report.names();
@@ -351,12 +354,16 @@ fn image_archives(layout: &Layout, programs: Option<&Path>, args: &ConformanceAr
 fn on_cluster<T>(
     layout: &Layout,
     config: &Config,
-    keep: bool,
+    args: &ConformanceArgs,
     work: impl FnOnce(&Config, &Path) -> Result<T>,
 ) -> Result<T> {
-    let _removal = if keep { None } else { Some(down::at_end(config)?) };
-    up::up(config, layout)?;
-    work(config, &config.kubeconfig())
+    let _removal = if args.keep { None } else { Some(down::at_end(config)?) };
+    if args.busy { busy::up(config, layout) } else { up::up(config, layout) }?;
+    let result = work(config, &config.kubeconfig())?;
+    if args.busy {
+        busy::check(config)?;
+    }
+    Ok(result)
 }
 
 fn read_names(file: &Path) -> Result<BTreeSet<String>> {

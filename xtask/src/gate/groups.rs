@@ -231,6 +231,13 @@ pub(super) fn sequences(gate: &Gate) -> Result<()> {
     gate.nextest_with("package(=skep) and test(/^sequences::/)", "--no-capture", &count)
 }
 
+/// One test at a time, so that the fill levels are printed, and the neighbours leave CPU time.
+pub(super) fn busy(gate: &Gate) -> Result<()> {
+    prepare_clusters(gate)?;
+    let tests = "package(skep-tests) and kind(test) and test(/^(services|matrix|dual_stack|network_policy|host::dns)::/)";
+    gate.nextest_with(tests, "--no-capture", &[(crate::busy::VARIABLE, "1".to_owned())])
+}
+
 fn compare_with_verifier(gate: &Gate) -> Result<()> {
     let (release, counts) = verifier::running(&gate.layout)?;
     let ledger = Ledger::read(&gate.layout)?;

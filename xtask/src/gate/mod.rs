@@ -38,7 +38,7 @@ pub struct TestArgs {
     /// Run the second stage instead of the first: all other lints and tests of the gate.
     #[arg(long, conflicts_with_all = ["groups", "long"])]
     second_stage: bool,
-    /// Run both stages with larger samples, and the groups `store`, `server-upgrade`, `containers`, `docker-host`, `systemd`, `encryption`, `ecosystem` and `kernels`, too.
+    /// Run both stages with larger samples, and the groups `store`, `busy`, `server-upgrade`, `containers`, `docker-host`, `systemd`, `encryption`, `ecosystem` and `kernels`, too.
     #[arg(long)]
     long: bool,
     /// With the group `kernels`: download the kernels again, and record the verifier's statistics of each program in
@@ -222,6 +222,12 @@ pub const GROUPS: &[Group] = &[
     part("arm", "two ARM64 machines join a server", groups::arm),
     group("store", "the tests of the store, optimized for its large samples", Stage::Long, groups::store),
     group("sequences", "200 sequences of an operator's steps lose no data", Stage::Long, groups::sequences),
+    group(
+        "busy",
+        "Services, policies and DNS beside a neighbour that fills the maps",
+        Stage::Long,
+        groups::busy,
+    ),
     group(
         "server-upgrade",
         "three servers of the last release are upgraded under load",
@@ -446,6 +452,7 @@ mod tests {
         let others = [
             "store",
             "sequences",
+            "busy",
             "server-upgrade",
             "containers",
             "docker-host",

@@ -1,7 +1,7 @@
 //! The program of the demo image.
 
 use std::io::{self, Write as _};
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddrV4};
 use std::path::Path;
 use std::process::ExitCode;
 use std::thread;
@@ -10,6 +10,7 @@ use std::time::Duration;
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 use skep_images::args::{Args, address};
+use skep_images::crowd::{self, Datagrams};
 use skep_images::load::{self, Plan, Transport};
 use skep_images::reach::{self, Target};
 use skep_images::serve::{self, State};
@@ -32,6 +33,9 @@ skep-demo: a server that responds with the name of its pod, and clients for test
   skep-demo shell                                                 run a few commands interactively
   skep-demo fill FILE [--mib 10]                                  write a file of this size in MiB
   skep-demo hold DIRECTORY [--mib 0] [--files 0] [--threads 0]    use space and inodes there, and process ids, until SIGTERM
+  skep-demo crowd SERVER:PORT IP... [--ports 1] [--streams 1] [--strays 0]
+                                                                  keep UDP streams to the ports from 1001 of Services, and send stray packets to their server
+  skep-demo dial IP... [--ports 1] [--count 1]                    keep opening TCP connections to these ports, where nothing answers
   skep-demo sleep                                                 wait for SIGTERM
   skep-demo exit [CODE]                                           exit at once
 ";
@@ -116,6 +120,15 @@ fn run(mode: &str, args: &Args) -> Result<ExitCode, String> {
             println!("holding");
             let _ = ended.join();
         }
+        "crowd" => {
+            let (server, services) = args.words.split_first().ok_or("the argument SERVER:PORT is missing")?;
+            let server = server.parse().map_err(|error| format!("{server}: {error}"))?;
+            let (streams, strays) = (args.get("streams", 1)?, args.get("strays", 0)?);
+            Datagrams { server, front_ends: front_ends(services, args)?, streams, strays }
+                .run()
+                .map_err(text)?;
+        }
+        "dial" => crowd::dial(&front_ends(&args.words, args)?, args.get("count", 1)?).map_err(text)?,
         "sleep" => {
             let _ = ended.join();
         }
@@ -150,6 +163,16 @@ fn hold(args: &Args) -> Result<(), String> {
         thread::Builder::new().stack_size(64 << 10).spawn(|| thread::sleep(Duration::MAX)).map_err(text)?;
     }
     Ok(())
+}
+
+/// The first `--ports` ports of each address.
+fn front_ends(addresses: &[String], args: &Args) -> Result<Vec<SocketAddrV4>, String> {
+    let (mut all, ports) = (Vec::new(), args.get("ports", 1)?);
+    for address in addresses {
+        let ip = address.parse().map_err(|error| format!("{address}: {error}"))?;
+        all.extend((crowd::FIRST_PORT..).take(ports).map(|port| SocketAddrV4::new(ip, port)));
+    }
+    Ok(all)
 }
 
 fn target(args: &Args) -> Result<std::net::SocketAddr, String> {

@@ -94,6 +94,7 @@ pub(super) const STEPS: &[Step] = &[
     step(Periodic, "ecosystem", "third-party programs", long!(r#"ecosystem --against "$against""#)).with(&["against"]),
     step(Periodic, "soak", "faults under load for 30 minutes", Shell("xtask soak")),
     step(Periodic, "sequences", "200 sequences of operating steps", long!("sequences")),
+    step(Periodic, "busy", "clusters with full maps", long!("busy")),
     step(Periodic, "cargo-install", "`cargo install` of all crates", Call(artifacts::install_all_crates)),
 
     step(Periodic, "power", "ten losses of power", long!("power")),
