@@ -384,7 +384,7 @@ fn update(packet: &mut Packet, sender: Sender, now: u32) -> bool {
             }
             // A SYN or a datagram may have moved the connection away from this backend.
             if !(*forward).addr.is(&packet.key.src) || (*forward).port != packet.key.sport {
-                return true;
+                return sender == Sender::Server;
             }
             if matches!(sender, Sender::Server) && (*forward).is_followed_by(packet.tcp_flags) {
                 conntrack::remove(&client);

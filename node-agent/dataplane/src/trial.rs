@@ -190,6 +190,9 @@ fn verify(ebpf: &Ebpf, bytes: &[u8], hook: &Hook) -> Result<Verified> {
         AttachPoint::Cgroup(at @ bpf_attach_type::BPF_CGROUP_SOCK_OPS) => {
             (bpf_prog_type::BPF_PROG_TYPE_SOCK_OPS, at as u32, "cgroup")
         }
+        AttachPoint::Cgroup(at @ bpf_attach_type::BPF_CGROUP_INET_SOCK_RELEASE) => {
+            (bpf_prog_type::BPF_PROG_TYPE_CGROUP_SOCK, at as u32, "cgroup")
+        }
         AttachPoint::Cgroup(at) => (bpf_prog_type::BPF_PROG_TYPE_CGROUP_SOCK_ADDR, at as u32, "cgroup"),
         AttachPoint::PodCgroup(at) => (bpf_prog_type::BPF_PROG_TYPE_CGROUP_SKB, at as u32, "pod cgroup"),
         AttachPoint::Pod(_) => (bpf_prog_type::BPF_PROG_TYPE_SCHED_CLS, 0, "pod"),
@@ -205,6 +208,7 @@ fn verify(ebpf: &Ebpf, bytes: &[u8], hook: &Hook) -> Result<Verified> {
     let load_time = started.elapsed();
     let info = match ebpf.program(hook.program) {
         Some(Program::CgroupSockAddr(p)) => p.info(),
+        Some(Program::CgroupSock(p)) => p.info(),
         Some(Program::SockOps(p)) => p.info(),
         Some(Program::CgroupSkb(p)) => p.info(),
         Some(Program::SchedClassifier(p)) => p.info(),
