@@ -61,8 +61,8 @@ pub const fn follow(old: u16, position: &mut u32, span: Span, tcp: u8, sender: S
         if new & (state::CLIENT_RST | state::SERVER_RST) == own {
             new &= !(state::RST | own);
         }
-    } else if ahead != 0 {
-        // It lies behind what the sender has sent since, so a FIN in it is a stray one.
+    } else {
+        // It has nothing new, so a FIN in it is a stray one, or has counted already.
         return CtEntry::next_state(new, proto::TCP, tcp & !FIN, sender);
     }
     CtEntry::next_state(new, proto::TCP, tcp, sender)
@@ -122,6 +122,7 @@ mod tests {
     fn stray_fins_close_nothing() {
         let fins = |client, server| after(&[(Client, FIN | ACK, client, 0), (Server, FIN | ACK, server, 0)]);
         assert_eq!((fins(10, 1), fins(10, FAR), fins(FAR, FAR)), (60, 3600, DAY));
+        assert_eq!(fins(10, 0), 3600, "it has the number of the SYN");
         assert_eq!(fins(0, 1), 3600, "the client has sent data beyond it");
         let half_closed = |reset| after(&[(Server, FIN | ACK, 1, 0), reset]);
         assert_eq!(

@@ -6,7 +6,7 @@ use aya_ebpf::programs::TcContext;
 use skep_abi::conntrack::{Sender, state};
 use skep_abi::pod::DIR_RX;
 use skep_abi::service::Origin;
-use skep_abi::{Config, CtEntry, CtKind, DropReason, Owner, Uplink, config::flags, proto};
+use skep_abi::{Config, CtEntry, CtKind, DropReason, Owner, Uplink, config::flags};
 
 use crate::family::Family;
 use crate::ipv4::V4;
@@ -122,10 +122,6 @@ fn to_pod_address<F: Family>(
         return Ok(false);
     }
     let shares_port = shared_port::needs_other_port(packet) != 0;
-    if !shares_port && packet.opens() && proto::has_handshake(packet.tuple.proto) {
-        // Not only at the SYN-ACK: a pod in TIME_WAIT answers with an ACK, which the client has to reset.
-        dnat::replaces_ended(packet);
-    }
     if (shares_port || track_direct(packet).unpack()? == 0) && checks_source {
         stack::require_for_stranger(packet);
     }

@@ -10,7 +10,7 @@ use skep_abi::{Backend, CtKey, CtKind, proto};
 
 use crate::maps::CONNTRACK;
 use crate::packet::Packet;
-use crate::{balance, conntrack, dnat_entries, local_socket, skb};
+use crate::{balance, conntrack, dnat, dnat_entries, local_socket, skb};
 
 /// Whether the client that sent a packet to a Service has a direct connection to this backend from the same port. Sockets in virtual machines and
 /// sandboxes are not found.
@@ -38,7 +38,7 @@ pub(crate) fn with_direct_connection(
 }
 
 /// Whether a packet opens a direct connection to a backend, from the port of an open connection to it through a Service. One that has ended
-/// is replaced when the backend answers.
+/// is removed.
 #[inline(never)]
 pub(crate) fn with_service_connection(packet: &mut Packet) -> u32 {
     let tuple = &packet.tuple;
@@ -48,8 +48,14 @@ pub(crate) fn with_service_connection(packet: &mut Packet) -> u32 {
     }
     packet.key = tuple.reply_key(CtKind::ServiceReply);
     let other = dnat_entries::other_connection(tuple, &packet.key, skb::now());
+    let Some(other) = other else { return 0 };
+    if other.is_over() {
+        // Not only at the SYN-ACK: a server in TIME_WAIT answers with an ACK, which the client has to reset.
+        dnat::replaces_ended(packet);
+        return 0;
+    }
     // With direct server return, the packets of that connection arrive with the backend's address, too.
-    u32::from(other.is_some_and(|other| !other.is_over() && (other.service != 0 || other.other_port != 0)))
+    u32::from(other.service != 0 || other.other_port != 0)
 }
 
 /// Returns 1 if a packet to a pod's own address needs another source port, or may be an ICMP error about such a connection. Else 0.

@@ -5,14 +5,13 @@ use std::collections::{BTreeMap, HashSet};
 use std::os::fd::{AsFd as _, BorrowedFd};
 use std::time::Duration;
 
-use skep_abi::{CtEntry, CtKey, CtKind, Shared, proto};
+use skep_abi::{CtEntry, CtKey, CtKind, Owner, Shared, proto};
 
 use crate::batch;
 use crate::error::Result;
 use crate::expiry::{Removal, Verdict, other_direction, verdict};
 use crate::pins::{Pins, open_pin, syscall};
 use crate::raw_map::{get, remove, remove_unchanged};
-use crate::shares::Accounts;
 use crate::sock_diag::Ends;
 use crate::stale_peers::AddrPort;
 use crate::sys;
@@ -48,8 +47,12 @@ fn server(key: &CtKey, entry: &CtEntry) -> Option<AddrPort> {
 }
 
 /// Removes the entries of all TCP connections to these endpoints, so that another backend or the node resets them. Returns those with DNAT,
-/// as their clients see them.
-pub(crate) fn remove_to(pins: &Pins, endpoints: &HashSet<AddrPort>) -> Result<HashSet<Ends>> {
+/// as their clients see them, and counts the entries in `removed`.
+pub(crate) fn remove_to(
+    pins: &Pins,
+    endpoints: &HashSet<AddrPort>,
+    removed: &mut BTreeMap<Owner, u32>,
+) -> Result<HashSet<Ends>> {
     let mut clients = HashSet::new();
     if endpoints.is_empty() {
         return Ok(clients);
@@ -62,7 +65,6 @@ pub(crate) fn remove_to(pins: &Pins, endpoints: &HashSet<AddrPort>) -> Result<Ha
     batch::for_each::<CtKey, CtEntry>(pins, MAP, |key, entry| {
         keys.extend(is_due(key, entry).then_some(*key))
     })?;
-    let mut removed = BTreeMap::new();
     for key in keys {
         // A repeated SYN may have got another backend since the entry was read.
         let Some(fresh) = get::<_, CtEntry>(table.as_fd(), MAP, &key)?.filter(|it| is_due(&key, it)) else {
@@ -75,7 +77,6 @@ pub(crate) fn remove_to(pins: &Pins, endpoints: &HashSet<AddrPort>) -> Result<Ha
             clients.extend((key.kind == CtKind::Service as u8).then_some(ends));
         }
     }
-    Accounts::open(pins)?.count_removed(Shared::Connections, &removed)?;
     Ok(clients)
 }
 

@@ -1,20 +1,21 @@
 //! Decides when to look for connections whose endpoint is removed ([`crate::stale_peers`]), excluded or lost
 //! ([`crate::lost_endpoints`]), and ends or moves them ([`crate::socket_sweep`]).
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use skep_abi::socket::frontend_flags::SUPERSEDED;
-use skep_abi::{Addr, SocketKey, SocketPeer, proto};
+use skep_abi::{Addr, Shared, SocketKey, SocketPeer, proto};
 
 use crate::error::Result;
 use crate::lost_endpoints::LostEndpoints;
 use crate::model::{Protocol, ServiceView};
 use crate::pins::{Pins, syscall};
 use crate::remotes::Remotes;
+use crate::shares::Accounts;
 use crate::sock_diag::SockDiag;
 use crate::socket_sweep::{Places, Sweep, Swept};
 use crate::stale_peers::{Handled, LiveEndpoints, Peer, RUNS, is_avoided, is_stale};
@@ -157,7 +158,11 @@ impl State {
         if supported && (self.due > 0 || self.kept_some) {
             self.find_peers(places.pins, endpoints, &mut sweep)?;
         }
-        sweep.translated = conntrack::remove_to(places.pins, &sweep.lost)?;
+        let mut removed = BTreeMap::new();
+        sweep.translated = conntrack::remove_to(places.pins, &sweep.lost, &mut removed)?;
+        if !removed.is_empty() {
+            Accounts::open(places.pins)?.count_removed(Shared::Connections, &removed)?;
+        }
         let swept = if supported { sweep.run(places)? } else { Swept::default() };
         self.stale.repeat(&swept.kept);
         self.kept_some = !swept.kept.is_empty();

@@ -267,14 +267,28 @@ fn the_first_policy_ends_a_connection_whose_listener_is_closed() {
             let listener = node.pods[to].run(move || TcpListener::bind(at).unwrap());
             (node.pods[from].run(move || TcpStream::connect(at).unwrap()), listener.accept().unwrap().0)
         });
+        // The pod is in the middle of two transfers: the other one gets nothing for the moment.
+        let closed = |veth| Policies::of(&node.dataplane).pod(veth, Some(&[]), Some(&[]));
+        enforce(&node.dataplane, &closed(node.veths[0]));
+        [&mut accepted, &mut opened].into_iter().for_each(|stream| stream.write_all(b"in flight").unwrap());
         enforce(&node.dataplane, &Policies::of(&node.dataplane).pod(node.veths[1], Some(&[]), None));
-        accepted.write_all(b"1").unwrap();
-        wait::blocking("a drop", || drops(&node.dataplane, DropReason::Policy) != 0);
+        server.set_read_timeout(WAIT).unwrap();
+        server.read_exact(&mut [0; 9]).expect("the pod's own connection goes on");
+        let is_refused = || {
+            !node
+                .dataplane
+                .counters()
+                .unwrap()
+                .pods
+                .iter()
+                .find(|pod| pod.pod.ifindex == node.veths[1])
+                .unwrap()
+                .drops
+                .is_empty()
+        };
+        wait::blocking("a drop by the pod's rules", is_refused);
         client.set_nonblocking(true).unwrap();
         assert!(client.read(&mut [0]).is_err());
-        server.write_all(b"2").unwrap();
-        opened.set_read_timeout(WAIT).unwrap();
-        opened.read_exact(&mut [0]).expect("the pod's own connection goes on");
     });
 }
 

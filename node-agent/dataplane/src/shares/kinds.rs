@@ -6,7 +6,7 @@ use skep_abi::{
     Affinity, AffinityKey, CtEntry, CtKey, FlowKey, KeptFlow, Owner, Plain, Shared, SocketKey, SocketPeer,
 };
 
-use super::ledger::Seen;
+use super::ledger::EntryFacts;
 use crate::conntrack;
 use crate::error::Result;
 use crate::expiry::{Removal, has_state, is_due};
@@ -16,7 +16,7 @@ use crate::raw_map::remove_unchanged;
 pub(super) trait Entry: Plain {
     type Key: Plain;
 
-    fn seen(&self, key: &Self::Key, now: u32) -> Seen;
+    fn seen(&self, key: &Self::Key, now: u32) -> EntryFacts;
 
     /// Removes it if it is due, and returns the number of removed entries.
     fn remove_if_due(&self, map: BorrowedFd<'_>, key: &Self::Key, now: u32, removal: Removal) -> Result<u32>;
@@ -25,10 +25,10 @@ pub(super) trait Entry: Plain {
 impl Entry for CtEntry {
     type Key = CtKey;
 
-    fn seen(&self, key: &CtKey, now: u32) -> Seen {
+    fn seen(&self, key: &CtKey, now: u32) -> EntryFacts {
         let activity = self.activity(key.proto);
         let is_tentative = has_state(key) && !activity.is_assured();
-        Seen { owner: self.owner, idle: activity.idle(now), is_tentative }
+        EntryFacts { owner: self.owner, idle: activity.idle(now), is_tentative }
     }
 
     fn remove_if_due(&self, map: BorrowedFd<'_>, key: &CtKey, now: u32, removal: Removal) -> Result<u32> {
@@ -39,9 +39,9 @@ impl Entry for CtEntry {
 impl Entry for KeptFlow {
     type Key = FlowKey;
 
-    fn seen(&self, key: &FlowKey, now: u32) -> Seen {
+    fn seen(&self, key: &FlowKey, now: u32) -> EntryFacts {
         let activity = self.flow.activity(key.proto);
-        Seen { owner: self.owner, idle: activity.idle(now), is_tentative: !activity.is_assured() }
+        EntryFacts { owner: self.owner, idle: activity.idle(now), is_tentative: !activity.is_assured() }
     }
 
     fn remove_if_due(&self, map: BorrowedFd<'_>, key: &FlowKey, now: u32, removal: Removal) -> Result<u32> {
@@ -53,8 +53,8 @@ impl Entry for KeptFlow {
 impl Entry for Affinity {
     type Key = AffinityKey;
 
-    fn seen(&self, key: &AffinityKey, now: u32) -> Seen {
-        Seen {
+    fn seen(&self, key: &AffinityKey, now: u32) -> EntryFacts {
+        EntryFacts {
             owner: Owner::service(key.service),
             idle: now.saturating_sub(self.last_seen),
             is_tentative: false,
@@ -77,8 +77,8 @@ impl Entry for Affinity {
 impl Entry for SocketPeer {
     type Key = SocketKey;
 
-    fn seen(&self, _: &SocketKey, _: u32) -> Seen {
-        Seen { owner: self.owner, idle: 0, is_tentative: false }
+    fn seen(&self, _: &SocketKey, _: u32) -> EntryFacts {
+        EntryFacts { owner: self.owner, idle: 0, is_tentative: false }
     }
 
     /// The programs remove it with its socket, unless the kernel closes one of its own that has never connected.

@@ -16,6 +16,8 @@ use super::{
 const INFO: u16 = 2;
 /// Offset of the attributes in an answer: after the ID come five words.
 const ATTRIBUTES: usize = ID_IN_ANSWER + ID + 20;
+/// Offset of the number of bytes that are written and not acknowledged: the third of those words.
+const QUEUED: usize = ID_IN_ANSWER + ID + 8;
 /// Offset of the requested attributes in a request.
 const EXTENSIONS: usize = HEADER + 2;
 
@@ -29,13 +31,13 @@ const OPEN: u32 = 1 << 1
     | 1 << tcp_state::CLOSING;
 
 /// Offsets in `struct tcp_info`.
-const UNACKED: usize = 24;
 const RTT: usize = 68;
 const TOTAL_RETRANS: usize = 100;
 const BYTES_ACKED: usize = 120;
 const BYTES_RECEIVED: usize = 128;
 const SEGS_OUT: usize = 136;
 const SEGS_IN: usize = 140;
+const NOT_SENT: usize = 144;
 const BYTES_SENT: usize = 200;
 const BYTES_RETRANS: usize = 208;
 
@@ -49,8 +51,8 @@ pub(crate) struct TcpSocket {
     state: u32,
     /// Bytes that the peer has acknowledged, with those of SYN and FIN.
     acknowledged: u64,
-    /// Bytes of payload that were sent, if all of them are acknowledged.
-    delivered: Option<u64>,
+    /// Sequence numbers that it has used besides those for payload and its FIN.
+    control: Option<u64>,
     /// Bytes from the peer, with that of its FIN.
     received: u64,
     /// Segments that were sent again.
@@ -80,14 +82,22 @@ impl TcpSocket {
         let info = attribute(message.get(ATTRIBUTES..)?, INFO)?;
         let word = |at: usize| Some(u32::from_ne_bytes(*info.get(at..)?.first_chunk()?));
         let long = |at: usize| Some(u64::from_ne_bytes(*info.get(at..)?.first_chunk()?));
+        let queued = u32::from_ne_bytes(*message.get(QUEUED..)?.first_chunk()?);
+        let used = long(BYTES_ACKED)
+            .zip(word(NOT_SENT))
+            .map(|(acked, not_sent)| acked + u64::from(queued.wrapping_sub(not_sent)));
+        let payload = long(BYTES_SENT).zip(long(BYTES_RETRANS)).map(|(all, again)| all.wrapping_sub(again));
+        // A FIN that still waits behind payload has no number yet.
+        let has_sent_fin =
+            !matches!(u32::from(*message.get(1)?), tcp_state::ESTABLISHED | tcp_state::CLOSE_WAIT)
+                && word(NOT_SENT) == Some(0);
         Some(Self {
             socket: SocketInfo::read(message)?,
             state: u32::from(*message.get(1)?),
             acknowledged: long(BYTES_ACKED)?,
-            delivered: long(BYTES_SENT)
-                .zip(long(BYTES_RETRANS))
-                .filter(|_| word(UNACKED) == Some(0))
-                .map(|(all, again)| all.wrapping_sub(again)),
+            control: used
+                .zip(payload)
+                .map(|(used, payload)| used.wrapping_sub(payload).wrapping_sub(has_sent_fin.into())),
             received: long(BYTES_RECEIVED)?,
             retransmitted: word(TOTAL_RETRANS)?,
             segments: word(SEGS_OUT)?.wrapping_add(word(SEGS_IN)?),
@@ -109,10 +119,10 @@ impl TcpSocket {
         self.state != tcp_state::CLOSE
     }
 
-    /// Whether the figures show that the socket has accepted its connection: the kernel counts only a client's SYN as a byte.
-    pub(crate) fn is_accepted(&self) -> bool {
-        let fin = u64::from(self.state == tcp_state::FIN_WAIT2);
-        self.delivered.is_some_and(|delivered| delivered.wrapping_add(fin) == self.acknowledged)
+    /// Whether the socket has accepted its connection: the kernel counts only a client's SYN as a byte. `None` if the figures changed while
+    /// the kernel read them.
+    pub(crate) fn is_accepted(&self) -> Option<bool> {
+        self.control.filter(|syns| *syns <= 1).map(|syns| syns == 0)
     }
 
     /// Bytes that were sent and received, as `skep_stream` counts them. `is_client` says whether the socket has opened the

@@ -414,10 +414,11 @@ impl Node {
         let row = self.rows.get(&(CtKind::ServiceReply as u8, back)).filter(has_no_service);
         let Some(row) = row else { return false };
         let key = state_entry(CtKind::ServiceReply, back, row).0;
-        if !self.is_former_endpoint(key, back) {
+        let continues = !self.is_former_endpoint(key, back);
+        if continues {
             self.record(key, key, upper, false);
         }
-        true
+        continues
     }
 
     /// Whether a packet to a pod elsewhere keeps the client's address, because of direct server return.
@@ -648,8 +649,10 @@ impl Node {
     fn move_port(&mut self, upper: &Upper, p: &mut Passing<'_>) -> Result<bool, Stop> {
         let flow = upper.flow;
         // With direct server return, the packets of that connection look like this one.
-        let opens = upper.opens() && flow.src.0 != flow.dst.0 && !self.sent_here.contains(&flow.reversed());
-        if !opens || self.other_connection(flow, flow.dst).is_none_or(|row| is_over(row.state)) {
+        let opens =
+            upper.opens() && flow.src.0 != flow.dst.0 && self.other_connection(flow, flow.dst).is_some();
+        if !opens || self.replaces_ended(flow.reversed(), upper) || self.sent_here.contains(&flow.reversed())
+        {
             return Ok(false);
         }
         self.open(flow, flow.dst, Port::default(), true, p)?;

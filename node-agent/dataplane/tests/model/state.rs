@@ -76,7 +76,7 @@ fn after_segment(mut state: u16, sent: &mut Option<u32>, segment: Segment, answe
             state &= !(RST | reset); // its sender goes on, so the reset was a stray one
         }
     }
-    if segment.has(Segment::FIN) && ahead >= 0 {
+    if segment.has(Segment::FIN) && ahead > 0 {
         state |= FIN | fin;
     }
     if state & REPLIED != 0 {

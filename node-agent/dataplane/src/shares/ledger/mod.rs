@@ -63,7 +63,7 @@ impl Books {
 
 /// An entry that a pass has seen.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Seen {
+pub(super) struct EntryFacts {
     pub(super) owner: Owner,
     /// Seconds since its last use.
     pub(super) idle: u32,
@@ -142,7 +142,7 @@ impl Ledger {
     }
 
     /// Notes an entry, for which `removed` entries were removed by this rule.
-    pub(super) fn note(&mut self, seen: &Seen, removal: Removal, removed: u32) {
+    pub(super) fn note(&mut self, seen: &EntryFacts, removal: Removal, removed: u32) {
         let tally = self.tallies.entry(seen.owner).or_default();
         tally.removed += removed;
         if removed == 0 {

@@ -52,8 +52,10 @@ impl Node {
         let Self { books, entries, ledger, now } = self;
         ledger.begin(books.clone(), |_| false);
         entries.retain(|&(owner, used, is_tentative)| {
-            let (seen, removal) =
-                (Seen { owner, idle: *now - used, is_tentative }, ledger.removal(owner, Removal::NearlyFull));
+            let (seen, removal) = (
+                EntryFacts { owner, idle: *now - used, is_tentative },
+                ledger.removal(owner, Removal::NearlyFull),
+            );
             let is_due = matches!(removal, Removal::Idle(limit) if seen.idle >= limit);
             ledger.note(&seen, removal, is_due.into());
             for account in [Some(owner), None] {
