@@ -12,6 +12,7 @@ use crate::family::Family;
 use crate::ipv4::V4;
 use crate::ipv6::V6;
 use crate::maps::{CONNTRACK, config};
+use crate::marks::Mark;
 use crate::packet::{Packed, Packet};
 use crate::reject::reject;
 use crate::skb::{self, DROP, NEXT};
@@ -19,9 +20,6 @@ use crate::{
     conntrack, direct_return, dnat, drops, forward, pool, record, reorder, shared_port, shares, snat, stack,
     tunnel,
 };
-
-/// The `tc_index` of a packet that has got DNAT. If its interface is stacked on another uplink, as a macvlan is, the program sees it again.
-const TRANSLATED: u32 = 0x5300;
 
 /// Ingress of an uplink.
 #[classifier]
@@ -51,7 +49,7 @@ fn skep_from_net(ctx: TcContext) -> i32 {
 #[inline(always)]
 fn from_net<F: Family>(ctx: &TcContext, config: &Config, uplink: &Uplink) -> i32 {
     let l3 = uplink.l2_len;
-    if !F::has_snat_addr(uplink) || l3 > 14 || stack::is_received_again(ctx) {
+    if !F::has_snat_addr(uplink) || l3 > 14 || Mark::ReceivedAgain.is_on(ctx) {
         return NEXT;
     }
     let Some(packet) = skb::network::<F>(ctx, l3) else { return NEXT };
@@ -94,9 +92,7 @@ fn translate<F: Family>(
     packet: &mut Packet,
     to_pod: bool,
 ) -> Result<(), DropReason> {
-    // SAFETY: the context is valid for the program's run.
-    let is_translated = unsafe { (*ctx.skb.skb).tc_index } == TRANSLATED;
-    if is_translated || to_pod && !to_pod_address::<F>(ctx, config, packet)? {
+    if Mark::Translated.is_on(ctx) || to_pod && !to_pod_address::<F>(ctx, config, packet)? {
         return Ok(());
     }
     nat::<F>(ctx, config, uplink, packet)
@@ -176,8 +172,7 @@ fn nat<F: Family>(
     let from_pod = F::is_pod(config, &packet.tuple.src);
     let origin = if from_pod { Origin::Cluster } else { Origin::External };
     if dnat::to_backend::<F>(ctx, config, packet, dnat::Ingress::Uplink(origin)).unpack()? != 0 {
-        // SAFETY: the context is valid for the program's run.
-        unsafe { (*ctx.skb.skb).tc_index = TRANSLATED };
+        Mark::Translated.set(ctx);
     }
     Ok(())
 }

@@ -41,6 +41,7 @@ mod ipv4;
 mod ipv6;
 mod local_socket;
 mod maps;
+mod marks;
 mod own_flows;
 mod packet;
 mod pod_ranges;

@@ -10,6 +10,7 @@ use skep_abi::{Config, CtEntry, CtKind, Owner};
 
 use crate::family::Family;
 use crate::maps::CONNTRACK;
+use crate::marks::Mark;
 use crate::packet::Packet;
 use crate::{balance, conntrack, fragment, icmp_error, shares, skb};
 
@@ -18,25 +19,13 @@ const REDIRECTED: u32 = 0x736b_6570;
 /// The same for one from a pod to a pod.
 const BETWEEN_PODS: u32 = REDIRECTED + 1;
 
-/// The `tc_index` of a packet that arrives for the second time, after [`receive_again`].
-const RECEIVED_AGAIN: u32 = 0x5301;
-
 /// Lets a translated packet arrive at its uplink again. On a bridge with `br_netfilter`, PREROUTING runs before the tc programs, and
 /// only once: conntrack has missed the connection, because it saw the address of SNAT. The redirect clears that state.
 #[inline(always)]
 pub(crate) fn receive_again(ctx: &TcContext) -> i32 {
-    // SAFETY: the context is valid for the program's run; the helper takes an index and checks it.
-    unsafe {
-        (*ctx.skb.skb).tc_index = RECEIVED_AGAIN;
-        bpf_redirect(skb::ifindex(ctx), u64::from(BPF_F_INGRESS)) as i32
-    }
-}
-
-/// Whether a packet comes from [`receive_again`].
-#[inline(always)]
-pub(crate) fn is_received_again(ctx: &TcContext) -> bool {
-    // SAFETY: the context is valid for the program's run.
-    unsafe { (*ctx.skb.skb).tc_index == RECEIVED_AGAIN }
+    Mark::ReceivedAgain.set(ctx);
+    // SAFETY: the helper takes an index and checks it.
+    unsafe { bpf_redirect(skb::ifindex(ctx), u64::from(BPF_F_INGRESS)) as i32 }
 }
 
 /// Marks a packet that is redirected past the stack.

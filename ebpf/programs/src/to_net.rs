@@ -13,6 +13,7 @@ use crate::family::Family;
 use crate::ipv4::V4;
 use crate::ipv6::V6;
 use crate::maps::{CONNTRACK, SERVICES, config};
+use crate::marks::Mark;
 use crate::packet::{End, Packet};
 use crate::skb::{self, DROP, NEXT};
 use crate::{
@@ -28,7 +29,9 @@ fn skep_to_net(ctx: TcContext) -> i32 {
     if tunnel::is_bypassed(&ctx, config, DIR_TX) {
         return DROP;
     }
-    if stack::is_between_pods(&ctx) || tunnel::take_mark(&ctx) || forward::is_left_to_kernel(&ctx, config) {
+    let is_encapsulated = tunnel::is_encapsulated(&ctx);
+    Mark::remove(&ctx);
+    if is_encapsulated || stack::is_between_pods(&ctx) || forward::is_left_to_kernel(&ctx, config) {
         return NEXT;
     }
     let Some(uplink) = skb::uplink(&ctx) else { return NEXT };

@@ -18,19 +18,16 @@ use crate::family::Family;
 use crate::ipv4::V4;
 use crate::ipv6::V6;
 use crate::maps::{TUNNEL, config};
+use crate::marks::Mark;
 use crate::packet::Packet;
 use crate::skb::{self, DROP, NEXT};
 use crate::{balance, dnat, drops, forward, record, reorder, rewrite, snat, stack};
-
-/// The `tc_index` of a packet in the tunnel, which it keeps when it gets its outer headers.
-const ENCAPSULATED: u32 = 0x5302;
 
 /// Egress of the tunnel.
 #[classifier]
 fn skep_to_tunnel(ctx: TcContext) -> i32 {
     record!(&ctx, "to_tunnel: {} bytes", skb::len(&ctx));
-    // SAFETY: the context is valid for the program's run.
-    unsafe { (*ctx.skb.skb).tc_index = ENCAPSULATED };
+    Mark::Encapsulated.set(&ctx);
     if stack::is_between_pods(&ctx) {
         return NEXT;
     }
@@ -98,17 +95,11 @@ fn has_remote_pod<F: Family>(ctx: &TcContext, config: &Config, uplink: &Uplink, 
     F::is_pod(config, remote) && !F::is_pod(config, &F::snat_addr(uplink))
 }
 
-/// Whether a packet at the egress of an uplink comes from the tunnel, and so needs no NAT. Removes its mark.
+/// Whether a packet at the egress of an uplink comes from the tunnel, and so needs no NAT.
 #[inline(always)]
-pub(crate) fn take_mark(ctx: &TcContext) -> bool {
-    // SAFETY: the context is valid for the program's run.
-    let index = unsafe { &mut (*ctx.skb.skb).tc_index };
-    // A pod with `CAP_NET_ADMIN` can set the index. Encapsulation clears the interface on which a packet has arrived.
-    let is_marked = *index == ENCAPSULATED && skb::ingress_ifindex(ctx) == 0;
-    if is_marked {
-        *index = 0;
-    }
-    is_marked
+pub(crate) fn is_encapsulated(ctx: &TcContext) -> bool {
+    // A pod with `CAP_NET_ADMIN` can set the mark. Encapsulation clears the interface on which a packet has arrived.
+    Mark::Encapsulated.is_on(ctx) && skb::ingress_ifindex(ctx) == 0
 }
 
 /// Whether a packet on an uplink is for the tunnel of this node. It gets no DNAT, even if a Service claims that port.

@@ -1,0 +1,48 @@
+//! Marks in the `tc_index` of a packet, for a program of this node that sees it later. They end at the egress of an uplink: over a veth
+//! pair, as between the nodes of a cluster on one machine, the next node would get them.
+
+use aya_ebpf::programs::TcContext;
+
+/// What has happened to a packet.
+#[derive(Clone, Copy)]
+#[repr(u32)]
+pub(crate) enum Mark {
+    /// It has got DNAT. If its interface is stacked on another uplink, as a macvlan is, `from_net` sees it again.
+    Translated = 0x5300,
+    /// It arrives for the second time, after [`crate::stack::receive_again`].
+    ReceivedAgain = 0x5301,
+    /// It is in the tunnel, and keeps the mark when it gets its outer headers.
+    Encapsulated = 0x5302,
+}
+
+#[inline(always)]
+fn index(ctx: &TcContext) -> u32 {
+    // SAFETY: the context is valid for the program's run.
+    unsafe { (*ctx.skb.skb).tc_index }
+}
+
+#[inline(always)]
+fn set_index(ctx: &TcContext, index: u32) {
+    // SAFETY: as above.
+    unsafe { (*ctx.skb.skb).tc_index = index };
+}
+
+impl Mark {
+    #[inline(always)]
+    pub(crate) fn set(self, ctx: &TcContext) {
+        set_index(ctx, self as u32);
+    }
+
+    #[inline(always)]
+    pub(crate) fn is_on(self, ctx: &TcContext) -> bool {
+        index(ctx) == self as u32
+    }
+
+    /// Removes any mark, but not an index that a filter of the host has set.
+    #[inline(always)]
+    pub(crate) fn remove(ctx: &TcContext) {
+        if (Self::Translated as u32..=Self::Encapsulated as u32).contains(&index(ctx)) {
+            set_index(ctx, 0);
+        }
+    }
+}
