@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 
 /// Interval between checks. Repeated Events are counted on one object.
 const PERIOD: Duration = Duration::from_secs(10);
-/// Maximum number of excesses that one check names.
-const MAX_NAMED: usize = 20;
+/// Maximum number of owners that one check names for each lack.
+const MAX_NAMED: usize = 10;
 /// Interval between checks of the neighbour tables, which read all routes.
 const NEIGHBOR_PERIOD: Duration = Duration::from_secs(60);
 /// Open files that a node with many pods and probes may need. The number does not depend on the size of the cluster.
@@ -125,11 +125,12 @@ fn describe(Excess { lack, owner, largest, .. }: &Excess) -> (&'static str, Stri
     (reason, format!("{owner} has used up its share of the {name}: {effect}{largest}. {remedy}"))
 }
 
-/// The excesses that have happened again since `before`.
-fn repeated<'a>(now: &'a [Excess], before: &[Excess]) -> impl Iterator<Item = &'a Excess> + use<'a> {
+/// The excesses that have happened again since `before`. They are sorted by their lack.
+fn repeated<'a>(now: &'a [Excess], before: &[Excess]) -> Vec<&'a Excess> {
     let key = |it: &Excess| (it.lack, it.owner.clone(), it.times);
     let before: BTreeSet<_> = before.iter().map(key).collect();
-    now.iter().filter(move |it| !before.contains(&key(it))).take(MAX_NAMED)
+    let again: Vec<_> = now.iter().filter(|it| !before.contains(&key(it))).collect();
+    again.chunk_by(|a, b| a.lack == b.lack).flat_map(|same| same.iter().take(MAX_NAMED)).copied().collect()
 }
 
 /// Runs until the agent exits.
@@ -142,7 +143,7 @@ pub(crate) async fn watch(dataplane: DataplaneHandle, status: AgentStatus, event
         match found.map_err(|e| e.to_string()).and_then(|r| r.map_err(|e| e.to_string())) {
             Ok(now) => {
                 let new = repeated(&now, before.as_ref().unwrap_or(&now));
-                status.set_problems(Subject::Capacity, new.map(|excess| events.excess(excess)).collect());
+                status.set_problems(Subject::Capacity, new.iter().map(|it| events.excess(it)).collect());
                 before = Some(now);
             }
             Err(error) => status
@@ -196,8 +197,10 @@ mod tests {
         let room = Lack::Room(Shared::Connections);
         let before = [excess(room, "a", 7), excess(room, "b", 1), excess(Lack::Port, "gone", 3)];
         let now = [excess(room, "a", 7), excess(room, "b", 2), excess(Lack::Port, "a", 7)];
-        assert_eq!(repeated(&now, &before).collect::<Vec<_>>(), [&now[1], &now[2]]);
-        assert_eq!(repeated(&now, &now).count(), 0);
+        assert_eq!(repeated(&now, &before), [&now[1], &now[2]]);
+        assert!(repeated(&now, &now).is_empty());
+        let many: Vec<_> = (0..50).map(|n| excess(room, &n.to_string(), 1)).chain([now[2].clone()]).collect();
+        assert_eq!(repeated(&many, &[])[MAX_NAMED..], [&now[2]], "many owners hide no other lack");
     }
 
     #[test]

@@ -17,6 +17,9 @@ const LONGEST_LOOK: Duration = Duration::from_millis(500);
 /// How long a table counts as busy after a pass has removed many entries to make room.
 const BUSY: Duration = Duration::from_secs(10);
 
+/// Seconds between passes through a nearly full table while they find nothing to remove.
+const FRUITLESS: u64 = 3;
+
 /// A table that traffic fills. Its buckets are numbered; `None` stands for its start and for its end.
 pub(crate) trait Table {
     /// The number of entries, and that for which the table has room.
@@ -81,6 +84,8 @@ pub(crate) struct Cleaner {
     due: Duration,
     /// Whether that call waits until then, even if the table is nearly full.
     waits: bool,
+    /// Passes in a row that could make no room.
+    fruitless: u64,
 }
 
 impl Cleaner {
@@ -148,11 +153,14 @@ impl Cleaner {
         if made_room && pass.removed >= u64::from(limit / 8) {
             self.busy_until = now + BUSY;
         }
+        self.fruitless = if made_room && pass.removed == 0 { self.fruitless + 1 } else { 0 };
         if now >= self.busy_until && !is_tight(limit, entries) {
             return Ok(cleanup.with_delays(entries, limit));
         }
         // The times of entries are whole seconds, so no more entries are due before the next one.
-        let next = Duration::from_secs(pass.began + u64::from(made_room));
+        let next = Duration::from_secs(
+            pass.began + if self.fruitless > FRUITLESS { FRUITLESS } else { made_room.into() },
+        );
         Ok(ConntrackCleanup { pause: next.saturating_sub(now), ..cleanup })
     }
 }

@@ -152,3 +152,18 @@ fn closed_connections_wait_for_their_timeout_again_when_the_load_has_ended() {
     table.clean_for(&mut cleaner, Duration::from_secs(100));
     assert!(table.entries() >= 60 * table.rate, "{} entries", table.entries());
 }
+
+#[test]
+fn full_table_of_open_connections_is_read_less_often() {
+    let (mut table, mut cleaner) = (Simulated::new(0, Duration::ZERO), Cleaner::default());
+    // They are in use until then.
+    let end = table.now.as_secs() as u32 + 20;
+    table.parts.fill(BTreeMap::from([(end, u64::from(PART))]));
+    let mut next_pause = || {
+        let mut pauses = (0..=PARTS).map(|_| cleaner.run(&mut table).unwrap().pause);
+        let pause = pauses.find(|pause| pause.as_secs() != 0).unwrap();
+        table.wait(pause);
+        pause.as_secs()
+    };
+    assert_eq!([(); 6].map(|()| next_pause()), [1, 1, 1, 3, 3, 3]);
+}

@@ -98,12 +98,15 @@ impl Cleaners {
         let owners: BTreeSet<Owner> = found.iter().flat_map(|it| [Some(it.1), it.3]).flatten().collect();
         let names: BTreeMap<Owner, OwnerName> = names.of(&owners)?;
         let name = |owner| names.get(&owner).cloned().unwrap_or(OwnerName::Gone);
-        let excess = |(lack, owner, times, largest): (_, _, _, Option<Owner>)| Excess {
-            lack,
-            owner: name(owner),
-            times,
-            largest: largest.map(name),
-        };
-        Ok(found.into_iter().map(excess).collect())
+        // The ports of a Service are several owners.
+        let mut by_name = BTreeMap::new();
+        for (lack, owner, times, largest) in found {
+            let owner = name(owner);
+            let largest = largest.map(name).filter(|largest| *largest != owner);
+            let sum =
+                by_name.entry((lack, owner.clone())).or_insert(Excess { lack, owner, times: 0, largest });
+            sum.times = sum.times.wrapping_add(times);
+        }
+        Ok(by_name.into_values().collect())
     }
 }

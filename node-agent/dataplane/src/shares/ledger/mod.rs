@@ -12,6 +12,8 @@ use crate::expiry::Removal;
 
 /// Seconds for which limits stay after the last need.
 const LIMITS_LAST: u32 = 60;
+/// Seconds for which the account of an owner without entries stays after a refusal, so that the agent reports it.
+const REFUSALS_LAST: u32 = 30;
 /// Seconds without packets after which the entries of a deleted pod are removed.
 const ABANDONED: u32 = 60;
 /// Classes of idle times: entries of class `n` were idle for at least 2^n seconds. Those of class 0 are in use, and are never removed.
@@ -27,6 +29,10 @@ pub(super) struct Book {
 impl Book {
     pub(super) const fn entries(&self) -> u32 {
         self.usage.entries(self.allowance.removed)
+    }
+
+    const fn refusals(&self) -> (u32, u32) {
+        (self.usage.refused, self.usage.without_port)
     }
 
     /// Brings the count within the range that a pass allows. The programs have gone on since `before`, and the pass may have seen their
@@ -109,6 +115,8 @@ pub(super) struct Ledger {
     gone: BTreeSet<Owner>,
     evictions: BTreeMap<Owner, Eviction>,
     evicted: BTreeMap<Owner, u32>,
+    /// When each owner was last refused, within [`REFUSALS_LAST`].
+    refused_at: BTreeMap<Owner, u32>,
     /// When a smaller owner last needed room.
     needed_at: u32,
 }
@@ -190,8 +198,13 @@ impl Ledger {
             .filter_map(|(owner, book)| Some((*owner, self.eviction(*owner, book)?)))
             .collect();
         let mut settled = Settled::default();
+        self.refused_at.retain(|_, at| now.saturating_sub(*at) < REFUSALS_LAST);
         for (owner, book) in &books.owners {
-            if book.entries() == 0 && self.last.owners.get(owner) == Some(book) {
+            let last = self.last.owners.get(owner);
+            if book.refusals() != last.map_or((0, 0), Book::refusals) {
+                self.refused_at.insert(*owner, now);
+            }
+            if book.entries() == 0 && last == Some(book) && !self.refused_at.contains_key(owner) {
                 settled.unused.push(*owner);
                 self.evicted.remove(owner);
             } else if found.owners.get(owner).map(|it| it.allowance).unwrap_or_default() != book.allowance {

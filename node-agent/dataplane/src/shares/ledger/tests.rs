@@ -162,3 +162,15 @@ fn a_pass_corrects_wrong_counts_and_closes_unused_accounts() {
     node.pass();
     assert_eq!(node.books.owners.keys().copied().collect::<Vec<_>>(), [pod(0), pod(2)]);
 }
+
+#[test]
+fn a_refusal_of_an_owner_without_entries_can_be_read_for_half_a_minute() {
+    let mut node = Node::new();
+    node.books.of(Some(pod(0))).usage.refused = 1;
+    let refused = |node: &mut Node| {
+        node.pass();
+        node.books.owners.get(&pod(0)).map(|book| book.usage.refused)
+    };
+    assert_eq!([(); 10].map(|()| refused(&mut node)), [Some(1); 10]);
+    assert_eq!(refused(&mut node), None);
+}
