@@ -47,6 +47,8 @@ pub fn up(config: &Config, layout: &Layout) -> Result<Api> {
     let api = cluster::up::up(config, layout)?;
     let step = Step::begin(format!("filling the maps from the namespace {NAMESPACE}"));
     objects::create(config, &api)?;
+    // First, because an agent counts all entries for its status.
+    config.nodes.iter().try_for_each(|node| wait(|| has_events(&api, node)))?;
     for node in &config.nodes {
         let mut missing = EXCESSES.to_vec();
         // The status has only the excesses of the last seconds.
@@ -61,11 +63,9 @@ pub fn up(config: &Config, layout: &Layout) -> Result<Api> {
             );
             Ok(())
         })?;
-        wait(|| has_events(&api, node))?;
     }
-    let _ = wait(|| maps::Levels::read(config)?.ensure_full());
     step.done("the status and Events of each node name it");
-    check(config)?;
+    wait(|| check(config))?;
     Ok(api)
 }
 
