@@ -419,25 +419,6 @@ pub(crate) fn from_backend_without_ports<F: Family>(ctx: &TcContext, packet: &mu
     rewrite::packed(rewrite::address::<F>(ctx, packet, End::Source))
 }
 
-/// Whether the client opens a connection to the backend's own address, from the port of one through a Service that has ended.
-/// Removes the latter, since replies belong to the new one.
-#[inline(never)]
-pub(crate) fn replaces_ended(packet: &mut Packet) -> u32 {
-    packet.key = packet.tuple.reply_key(CtKind::ServiceReply);
-    let key = &packet.key;
-    let Some(reply) = CONNTRACK.get_ptr_mut(key) else { return 0 };
-    // SAFETY: as in `existing`.
-    let client = unsafe { client_key(key, &*reply) };
-    let Some(forward) = CONNTRACK.get_ptr_mut(&client) else { return 0 };
-    // SAFETY: as in `existing`.
-    if !unsafe { (*forward).is_followed_by(packet.tcp_flags) } {
-        return 0;
-    }
-    conntrack::remove(&client);
-    conntrack::remove(key);
-    1
-}
-
 /// The reply entry of a packet to a backend, if this node translated its destination.
 #[inline(always)]
 pub(crate) fn reply_entry_of(tuple: &Tuple) -> Option<*mut CtEntry> {

@@ -10,7 +10,7 @@ use skep_abi::{Backend, CtKey, CtKind, proto};
 
 use crate::maps::CONNTRACK;
 use crate::packet::Packet;
-use crate::{balance, conntrack, dnat, dnat_entries, local_socket, skb};
+use crate::{balance, conntrack, dnat_entries, local_socket, skb};
 
 /// Whether the client that sent a packet to a Service has a direct connection to this backend from the same port. Sockets in virtual machines and
 /// sandboxes are not found.
@@ -51,11 +51,30 @@ pub(crate) fn with_service_connection(packet: &mut Packet) -> u32 {
     let Some(other) = other else { return 0 };
     if other.is_over() {
         // Not only at the SYN-ACK: a server in TIME_WAIT answers with an ACK, which the client has to reset.
-        dnat::replaces_ended(packet);
+        replaces_ended(packet);
         return 0;
     }
     // With direct server return, the packets of that connection arrive with the backend's address, too.
     u32::from(other.service != 0 || other.other_port != 0)
+}
+
+/// Whether the client opens a connection to the backend's own address, from the port of one through a Service that has ended.
+/// Removes the latter, since replies belong to the new one.
+#[inline(never)]
+pub(crate) fn replaces_ended(packet: &mut Packet) -> u32 {
+    packet.key = packet.tuple.reply_key(CtKind::ServiceReply);
+    let key = &packet.key;
+    let Some(reply) = CONNTRACK.get_ptr_mut(key) else { return 0 };
+    // SAFETY: elements are replaced as a whole.
+    let client = unsafe { dnat_entries::client_key(key, &*reply) };
+    let Some(forward) = CONNTRACK.get_ptr_mut(&client) else { return 0 };
+    // SAFETY: as above.
+    if !unsafe { (*forward).is_followed_by(packet.tcp_flags) } {
+        return 0;
+    }
+    conntrack::remove(&client);
+    conntrack::remove(key);
+    1
 }
 
 /// Returns 1 if a packet to a pod's own address needs another source port, or may be an ICMP error about such a connection. Else 0.

@@ -18,7 +18,7 @@ use crate::packet::{End, Packet};
 use crate::skb::{self, DROP, NEXT};
 use crate::{
     balance, conntrack, direct_return, dnat, drops, forward, fragment, own_flows, pool, record, rewrite,
-    snat, stack, tunnel,
+    shared_port, snat, stack, tunnel,
 };
 
 /// Egress of an uplink.
@@ -109,7 +109,7 @@ fn nat<F: Family>(
             return Ok(());
         }
     } else {
-        if packet.opens() && dnat::replaces_ended(packet) != 0 {
+        if packet.opens() && shared_port::replaces_ended(packet) != 0 {
             return Ok(());
         }
         let Some(reply) = dnat::reply_entry_of(&packet.tuple) else {
