@@ -89,10 +89,13 @@ impl NodeEvents {
 
 /// The reason and the message of the Event for an excess. Messages contain no numbers, so that repeated Events are aggregated.
 fn describe(Excess { lack, owner, largest, .. }: &Excess) -> (&'static str, String) {
+    let of_service = matches!(owner, OwnerName::Service(_))
+        .then_some("Spread its clients over more nodes, or give it more endpoints");
     let (Lack::Room(table) | Lack::Evicted(table)) = lack else {
+        let remedy =
+            of_service.unwrap_or("Let it reuse connections, or spread them over more destination addresses");
         let message = format!(
-            "no SNAT port is left for {owner} to a destination; its new connections there fail until others close. Let it reuse \
-             connections, or spread them over more destination addresses"
+            "no SNAT port is left for {owner} to a destination; its new connections there fail until others close. {remedy}"
         );
         return ("MasqueradePortsExhausted", message);
     };
@@ -121,7 +124,10 @@ fn describe(Excess { lack, owner, largest, .. }: &Excess) -> (&'static str, Stri
     };
     let largest =
         largest.as_ref().map(|largest| format!("; {largest} has the most entries")).unwrap_or_default();
-    let remedy = "Let it use fewer connections, or spread them over more nodes";
+    let remedy = of_service.map_or(
+        "Let it use fewer connections, or spread them over more nodes",
+        |_| "Spread its clients over more nodes",
+    );
     (reason, format!("{owner} has used up its share of the {name}: {effect}{largest}. {remedy}"))
 }
 

@@ -101,7 +101,9 @@ impl Cleaners {
         // The ports of a Service are several owners.
         let mut by_name = BTreeMap::new();
         for (lack, owner, times, largest) in found {
-            let owner = name(owner);
+            let Some(owner) = names.get(&owner).cloned().filter(|name| *name != OwnerName::Gone) else {
+                continue;
+            };
             let largest = largest.map(name).filter(|largest| *largest != owner);
             let sum =
                 by_name.entry((lack, owner.clone())).or_insert(Excess { lack, owner, times: 0, largest });

@@ -82,7 +82,7 @@ pub(super) struct EntryFacts {
 struct Tally {
     kept: u32,
     removed: u32,
-    /// Kept entries without a real exchange.
+    /// Entries without a real exchange, kept or removed.
     tentative: u32,
     /// Kept entries by their class.
     idle: [u32; CLASSES],
@@ -132,6 +132,10 @@ impl Ledger {
         self.large =
             books.owners.iter().filter(|(_, book)| book.entries() >= large).map(|(it, _)| *it).collect();
         self.gone = books.owners.keys().copied().filter(|owner| is_gone(*owner)).collect();
+        if self.last.size() == 0 {
+            // What has happened before this agent is no need of now.
+            self.last = books.clone();
+        }
         self.start = books;
         self.tallies.clear();
     }
@@ -153,9 +157,9 @@ impl Ledger {
     pub(super) fn note(&mut self, seen: &EntryFacts, removal: Removal, removed: u32) {
         let tally = self.tallies.entry(seen.owner).or_default();
         tally.removed += removed;
+        tally.tentative += if seen.is_tentative { removed.max(1) } else { 0 };
         if removed == 0 {
             tally.kept += 1;
-            tally.tentative += u32::from(seen.is_tentative);
             tally.idle[(seen.idle.max(1).ilog2() as usize).min(CLASSES - 1)] += 1;
         } else if matches!(removal, Removal::Idle(_)) && !seen.is_tentative {
             let evicted = self.evicted.entry(seen.owner).or_default();
@@ -212,6 +216,7 @@ impl Ledger {
             }
         }
         settled.allowances.extend((found.whole != books.whole).then_some((None, books.whole.allowance)));
+        books.owners.retain(|owner, _| settled.unused.binary_search(owner).is_err());
         self.last = books;
         Ok(settled)
     }
@@ -236,7 +241,8 @@ impl Ledger {
         let is_needy = |(owner, book): &(&Owner, &Book)| {
             let last = self.last.owners.get(owner).copied().unwrap_or_default();
             let is_near = book.entries() > last.entries() && book.entries() > size.saturating_sub(used) / 2;
-            let is_flood = self.tallies.get(owner).is_some_and(|tally| tally.tentative > tally.kept / 4);
+            let is_flood =
+                self.tallies.get(owner).is_some_and(|it| it.tentative > (it.kept + it.removed) / 8);
             (book.usage.refused != last.usage.refused || is_near) && !is_flood
         };
         books

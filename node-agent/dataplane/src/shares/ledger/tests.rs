@@ -15,6 +15,8 @@ struct Node {
     entries: Vec<(Owner, u32, bool)>,
     ledger: Ledger,
     now: u32,
+    /// Whether a pass removes the tentative entries.
+    floods_expire: bool,
 }
 
 /// Pods 0 to 99 are in one namespace, and so on.
@@ -49,14 +51,15 @@ impl Node {
 
     fn pass(&mut self) {
         self.now += 3;
-        let Self { books, entries, ledger, now } = self;
+        let Self { books, entries, ledger, now, floods_expire } = self;
         ledger.begin(books.clone(), |_| false);
         entries.retain(|&(owner, used, is_tentative)| {
             let (seen, removal) = (
                 EntryFacts { owner, idle: *now - used, is_tentative },
                 ledger.removal(owner, Removal::NearlyFull),
             );
-            let is_due = matches!(removal, Removal::Idle(limit) if seen.idle >= limit);
+            let is_due = matches!(removal, Removal::Idle(limit) if seen.idle >= limit)
+                || is_tentative && *floods_expire;
             ledger.note(&seen, removal, is_due.into());
             for account in [Some(owner), None] {
                 let removed = &mut books.of(account).allowance.removed;
@@ -166,6 +169,7 @@ fn a_pass_corrects_wrong_counts_and_closes_unused_accounts() {
 #[test]
 fn a_refusal_of_an_owner_without_entries_can_be_read_for_half_a_minute() {
     let mut node = Node::new();
+    node.pass();
     node.books.of(Some(pod(0))).usage.refused = 1;
     let refused = |node: &mut Node| {
         node.pass();
@@ -173,4 +177,19 @@ fn a_refusal_of_an_owner_without_entries_can_be_read_for_half_a_minute() {
     };
     assert_eq!([(); 10].map(|()| refused(&mut node)), [Some(1); 10]);
     assert_eq!(refused(&mut node), None);
+}
+
+#[test]
+fn a_flood_evicts_nothing_after_its_entries_are_gone() {
+    let mut node = Node { floods_expire: true, ..Node::new() };
+    node.grow(pod(0), SIZE, false);
+    let held = node.count(pod(0));
+    for _ in 0..5 {
+        node.grow(pod(100), SIZE, true);
+        node.pass();
+    }
+    // The next agent finds the refusals.
+    node.ledger = Ledger::default();
+    node.compete(&[]);
+    assert_eq!(node.count(pod(0)), held);
 }
