@@ -111,7 +111,10 @@ const FAILURES: &[Known] = &[
         applies: |case, done| {
             let is_reset =
                 |event: &Event| matches!(event, Event::Error(of, _, Errno::EPIPE) if *of == done.index);
-            matches!(done.action, Action::Stray(..))
+            // The peer may notice it only at its next call.
+            let is_stray = |it: Done| matches!(it.action, Action::Stray(..));
+            (is_stray(done)
+                || case.follows(done, is_stray) && case.skep.arrivals.len() == case.netfilter.arrivals.len())
                 && case.follows(done, |it| matches!(it.action, Action::Close(_)))
                 && case.skep.events.iter().chain(&case.netfilter.events).all(is_reset)
         },
@@ -273,6 +276,19 @@ const LIMITS: &[Known] = &[
                 && done.client.host == Host::Node
                 && done.has_front_port()
                 && case.follows_late_answer(done)
+        },
+    },
+    Known {
+        // The socket is connected to another peer, so it gets that answer in neither world.
+        name: "worse: an answer that a socket of the node refuses goes to the front end at its port",
+        differences: &[Events],
+        then: Then::Stop,
+        applies: |case, done| {
+            done.is_reaction()
+                && done.client.host == Host::Node
+                && done.has_front_port()
+                && case.follows(done, |it| matches!(it.action, Action::Connect(_)))
+                && case.netfilter.events == [Event::Bounce(Host::Node, Errno::ECONNREFUSED)]
         },
     },
     Known {
