@@ -83,6 +83,9 @@ pub(crate) struct Flags {
     /// or changed. Imported images are never garbage-collected. May be repeated.
     #[arg(long, value_name = "DIR")]
     pub(crate) image_dir: Vec<PathBuf>,
+    /// The program `skep`, which takes over a newly installed containerd.
+    #[arg(long, hide = true)]
+    pub(crate) skep_program: Option<PathBuf>,
     /// Root cgroup of this node; default: the whole cgroup2 hierarchy.
     #[arg(long)]
     pub(crate) cgroup_root: Option<PathBuf>,
@@ -216,6 +219,9 @@ pub(crate) struct ImageFlags {
     pub(crate) image_pull_credentials_verification_policy: String,
     #[arg(long, value_delimiter = ',')]
     pub(crate) preloaded_images_verification_allowlist: Vec<String>,
+    /// The file in which `skep run containerd` leaves the logins of `registries.yaml`.
+    #[arg(long, hide = true)]
+    pub(crate) host_logins: Option<PathBuf>,
 }
 
 /// Flags about evictions from a node that runs short of a resource; names and syntax are the kubelet's.

@@ -58,7 +58,13 @@ pub(crate) fn pulls(flags: &ImageFlags) -> anyhow::Result<PullSettings> {
             .context("invalid --image-credential-provider-config")?;
         provider_dir.clone_from(dir);
     }
-    Ok(PullSettings { parallel, verification, providers, provider_dir })
+    Ok(PullSettings {
+        parallel,
+        verification,
+        providers,
+        provider_dir,
+        host_logins: flags.host_logins.clone(),
+    })
 }
 
 /// The configuration files at a path: itself, or those in the directory.

@@ -35,6 +35,7 @@ mod qdiscs;
 mod role;
 mod routes;
 mod runtime_commands;
+mod runtime_upgrade;
 mod service_translation;
 mod services;
 mod socket_scope;

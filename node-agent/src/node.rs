@@ -66,6 +66,8 @@ pub(crate) async fn run(
     let inventory = flags.assignment.inventory(reserved.cpu_milli).map_err(anyhow::Error::msg)?;
     let pressure = NodePressure::default();
     let (shutdown, is_shutting_down) = watch::channel(false);
+    let (shortfall, shutdown_shortfall) = watch::channel(None);
+    flags.skep_program.clone().map(crate::runtime_upgrade::follow).transpose()?;
     let (client, servers) = api_client(&flags)?;
     let base = Base::start(flags, client, servers).await?;
     let (agent, network) = open_network(&base).await?;
@@ -108,7 +110,7 @@ pub(crate) async fn run(
         NodeObject::new(api.clone(), rt.clone(), node.clone(), facts, flags.port, registration, devices)
             .with_network(network.clone())
             .with_eviction(eviction.clone(), pressure.clone())
-            .with_shutdown(is_shutting_down.clone());
+            .with_shutdown(is_shutting_down.clone(), shutdown_shortfall);
     certificates.spawn_renewal(Arc::new(base.client.clone()), &base.informers.node, &tls);
     let archives = images::follow(flags, rt.clone(), api.clone());
     let local_view = object.local_view();
@@ -222,7 +224,7 @@ pub(crate) async fn run(
         }
         archives.existing_imported().await;
         Evictor::new(pods.clone(), eviction, collector).spawn();
-        ShutdownWatcher { pods: pods.clone(), policy: shutdown_policy, state: shutdown }.spawn();
+        ShutdownWatcher { pods: pods.clone(), policy: shutdown_policy, state: shutdown, shortfall }.spawn();
         let manifests = Manifests::new(flags.manifests(), &flags.node_name, skep_kinds::pod::admit_static);
         pods.run(informers.pods.clone(), manifests, Box::pin(connected)).await;
         Err::<(), _>(anyhow::anyhow!("the watch of this node's pods has ended"))

@@ -94,6 +94,9 @@ enum Command {
         /// Program to run
         program: skep_launcher::Program,
     },
+    /// Take over a newly installed containerd, as the agent does by itself
+    #[command(hide = true)]
+    AdoptContainerd,
     /// Run a node as process 1 of a container of the node image
     #[command(hide = true)]
     Container {
@@ -137,6 +140,7 @@ fn execute(cli: Cli) -> anyhow::Result<()> {
         Command::Snapshot(action) => snapshot::run(&paths, action),
         Command::Token(action) => token::run(&paths, &action),
         Command::Run { program } => skep_launcher::run(&paths, program, skep_check::restrict_files),
+        Command::AdoptContainerd => skep_launcher::takeover::step(&paths),
         Command::Kubeconfig { server } => kubeconfig::print(&paths, server.as_deref()),
         Command::Container { start } => skep_node_image::run(&paths, start),
         Command::Settings { action } => cluster_settings::run(&paths, action),

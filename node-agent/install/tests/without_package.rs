@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, clippy::panic)] // helpers of tests
 
+use skep_machine::containerd::Version;
 use skep_testing::skip;
 use std::path::Path;
 use std::process::Command;
@@ -28,14 +29,33 @@ mod slow {
             run("registry_and_s3");
         }
     }
+
+    #[test]
+    fn containerd_2_takes_over_from_containerd_1_under_running_pods() {
+        let has_tools =
+            ["containerd-sid", "docker-registry"].iter().all(|name| Path::new(&tools()).join(name).exists());
+        let own = Command::new("/usr/bin/containerd").arg("--version").output();
+        let own = own.ok().and_then(|output| Version::parse(&String::from_utf8_lossy(&output.stdout)));
+        if !skip::unless(
+            has_tools,
+            "containerd 2 and docker-registry, which `cargo xtask test slow` installs",
+        ) && !skip::unless(own.is_some_and(|own| own.0 == 1), "containerd 1 in /usr/bin")
+        {
+            run_in("containerd-upgrade.sh", "upgrade");
+        }
+    }
 }
 
 fn tools() -> String {
     std::env::var("SKEP_TOOLS").unwrap_or_default()
 }
 
-/// Runs a function of the script.
 fn run(scenario: &str) {
+    run_in("without-package.sh", scenario);
+}
+
+/// Runs a function of a script.
+fn run_in(script: &str, scenario: &str) {
     let has_containerd = Command::new("containerd").arg("--version").output().is_ok();
     if skip::unless_root() || skip::unless(has_containerd, "containerd") {
         return;
@@ -44,7 +64,7 @@ fn run(scenario: &str) {
     for program in ["skep-server", "skep-agent", "skep-dns", "skep-cni"] {
         assert!(programs.join(program).exists(), "{program} is missing: run `cargo build -p {program}`");
     }
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/without-package.sh");
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests").join(script);
     let mut bash = Command::new("bash");
     bash.env("SHARED", tools()).env("AFTER_INSTALLATION", include_str!("../packaging/rpm/post"));
     let output = bash.arg(script).arg(programs).arg(scenario).output().unwrap();

@@ -4,9 +4,8 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use serde_json::json;
-use skep_machine::containerd::Version;
 
 use super::contents::{place, write};
 use super::{Package, VERSION, folder};
@@ -16,7 +15,7 @@ use crate::file::set_modes;
 use crate::kernels::derived::Derived;
 use crate::layout::Layout;
 use crate::oci::{self, Files, Image};
-use crate::run::{captured, command, text};
+use crate::run::{captured, command};
 use crate::ui::Step;
 
 /// The reference of the image, without a tag.
@@ -158,24 +157,9 @@ fn download(architecture: Architecture, tree: &Path) -> Result<()> {
             captured(command("cp").args(["--archive", "--no-target-directory"]).arg(all.join(path)).arg(to))?;
         }
     }
-    check_containerd(&work.join("containerd"))?;
     write(tree, "etc/ssl/certs/ca-certificates.crt", &bundle(&work.join("ca-certificates"))?)?;
     fs::remove_dir_all(work)?;
     step.done("");
-    Ok(())
-}
-
-/// Refuses an unpacked containerd that may ignore the logins of `registries.yaml`. The suite has only its latest version.
-fn check_containerd(package: &Path) -> Result<()> {
-    let changes =
-        text(command("gzip").arg("-dc").arg(package.join("usr/share/doc/containerd/changelog.Debian.gz")))?;
-    let (_, version) = changes.split_once('(').unwrap_or_default();
-    ensure!(
-        Version::parse(&format!("containerd Debian {version}"))
-            .is_some_and(|found| found <= Version::LAST_WITH_LOGINS),
-        "{SUITE} has {}: take containerd from another suite, or try logins with it and raise LAST_WITH_LOGINS",
-        changes.lines().next().unwrap_or_default()
-    );
     Ok(())
 }
 

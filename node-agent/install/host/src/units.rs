@@ -106,6 +106,11 @@ pub fn starter(is_repeated: bool) -> fn(&[&str]) -> Result<()> {
     }
 }
 
+/// Restarts a unit if it runs.
+pub fn try_restart(unit: &str) -> Result<()> {
+    manager().apply(Action::TryRestart, &[unit])
+}
+
 /// Makes the agent withdraw its BGP routes, which routers would keep for a while after its exit. Without a running agent, nothing happens.
 pub fn withdraw_routes() {
     let _ = manager().apply(Action::Signal, &[AGENT]);

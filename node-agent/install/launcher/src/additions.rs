@@ -5,11 +5,34 @@ use skep_host::entries;
 use skep_machine::containerd::HEADER;
 use skep_machine::{Paths, text};
 use std::io::ErrorKind;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use toml::{Table, Value};
 
 /// The plugin that runs pods in the formats 2 and 3.
 const RUNTIME: [&str; 2] = ["io.containerd.grpc.v1.cri", "io.containerd.cri.v1.runtime"];
+/// The plugin that pulls images in the format 3.
+const IMAGES: &str = "io.containerd.cri.v1.images";
+/// The keys that the format 3 has there. This list and the next are those of `migrateConfig` in containerd's `plugins/cri`.
+const OF_IMAGES: &[&[&str]] = &[
+    &["registry"],
+    &["image_decryption"],
+    &["max_concurrent_downloads"],
+    &["image_pull_progress_timeout"],
+    &["image_pull_with_sync_fs"],
+    &["stats_collect_period"],
+    &["containerd", "snapshotter"],
+    &["containerd", "disable_snapshot_annotations"],
+    &["containerd", "discard_unpacked_layers"],
+];
+/// The only keys that the format 3 leaves in the former plugin.
+const OF_STREAMS: &[&str] = &[
+    "disable_tcp_service",
+    "stream_server_address",
+    "stream_server_port",
+    "stream_idle_timeout",
+    "enable_tls_streaming",
+    "x509_key_pair_streaming",
+];
 /// The keys on which Skep depends, by the ends of their paths.
 const FIXED: &[&[&str]] = &[
     &["version"],
@@ -47,9 +70,7 @@ pub(super) fn merged(paths: &Paths, own: &str, format: u32) -> Result<Merged> {
     {
         return Err(error).with_context(|| format!("cannot read {}", dir.display()));
     }
-    let mut files: Vec<_> =
-        entries::paths(&dir).filter(|file| file.extension().is_some_and(|end| end == "toml")).collect();
-    files.sort();
+    let files = files(paths);
     let nvidia = paths.at(NVIDIA);
     let has_additions = nvidia.exists() || !files.is_empty();
     if nvidia.exists() {
@@ -73,7 +94,39 @@ pub(super) fn merged(paths: &Paths, own: &str, format: u32) -> Result<Merged> {
     Ok(Merged { text: format!("{HEADER}{all}"), warnings, has_additions })
 }
 
-/// Reads a file. Its runtimes may be in the table of either format.
+/// The user's files, in the order of their names.
+pub(super) fn files(paths: &Paths) -> Vec<PathBuf> {
+    let dir = paths.containerd_additions();
+    let mut files: Vec<_> =
+        entries::paths(&dir).filter(|file| file.extension().is_some_and(|end| end == "toml")).collect();
+    files.sort();
+    files
+}
+
+/// Takes the keys out of a file that the format 3 has elsewhere, and returns them at their places there.
+fn take_format_2(all: &mut Table) -> Option<Table> {
+    let former = table(all, &["plugins", RUNTIME[0]])?;
+    let (streams, mut rest): (Table, Table) =
+        std::mem::take(former).into_iter().partition(|(key, _)| OF_STREAMS.contains(&key.as_str()));
+    *former = streams;
+    let mut images = Table::new();
+    for (key, above) in OF_IMAGES.iter().filter_map(|path| path.split_last()) {
+        images.extend(table(&mut rest, above).and_then(|table| table.remove_entry(*key)));
+    }
+    if let Some(image) = rest.remove("sandbox_image") {
+        images.extend(nested(&["pinned_images", "sandbox"], image));
+    }
+    let runtimes = table(&mut rest, &["containerd", "runtimes"]).into_iter().flat_map(|all| all.iter_mut());
+    for runtime in runtimes.filter_map(|(_, runtime)| runtime.as_table_mut()) {
+        if let Some(mode) = runtime.remove("sandbox_mode") {
+            runtime.entry("sandboxer").or_insert(mode);
+        }
+    }
+    let plugins = [(IMAGES, images), (RUNTIME[1], rest)].map(|(name, keys)| (name.to_owned(), keys.into()));
+    Some(nested(&["plugins"], Table::from_iter(plugins).into()))
+}
+
+/// Reads a file for a plugin. All keys of the format 2 apply to the format 3, and runtimes also the other way round.
 fn read(file: &Path, plugin: &str) -> Result<Table> {
     let text = text::read(file)?;
     // The parser's own message quotes the line, which may have a password.
@@ -87,17 +140,13 @@ fn read(file: &Path, plugin: &str) -> Result<Table> {
         )
     })?;
     all.remove("version");
-    for other in RUNTIME.into_iter().filter(|other| *other != plugin) {
-        if let Some(moved) = table(&mut all, &["plugins", other]).and_then(|other| other.remove("containerd"))
-        {
-            merge(
-                &mut all,
-                nested(&["plugins", plugin, "containerd"], moved),
-                &mut Vec::new(),
-                &mut Vec::new(),
-            );
-        }
-    }
+    let moved = if plugin == RUNTIME[0] {
+        let runtimes = table(&mut all, &["plugins", RUNTIME[1]]).and_then(|other| other.remove("containerd"));
+        runtimes.map(|runtimes| nested(&["plugins", plugin, "containerd"], runtimes))
+    } else {
+        take_format_2(&mut all)
+    };
+    fill(&mut all, moved.unwrap_or_default());
     if let Some(plugins) = table(&mut all, &["plugins"]) {
         plugins.retain(|_, settings| settings.as_table().is_none_or(|settings| !settings.is_empty()));
     }
@@ -121,6 +170,17 @@ fn only_runtimes(mut all: Table, plugin: &str) -> Table {
     kept.retain(|key, _| matches!(key, "runtimes" | "default_runtime_name"));
     table(&mut kept, &["runtimes"]).map(|runtimes| runtimes.remove("runc"));
     nested(&path, kept.into())
+}
+
+/// Adds the keys that a table lacks.
+fn fill(all: &mut Table, more: Table) {
+    for (key, value) in more {
+        match (all.get_mut(&key), value) {
+            (Some(Value::Table(inner)), Value::Table(more)) => fill(inner, more),
+            (None, value) => _ = all.insert(key, value),
+            _ => {}
+        }
+    }
 }
 
 /// Adds tables to tables, and replaces all other values. `fixed` gets the keys that may not be changed.
@@ -188,6 +248,22 @@ mod tests {
             all["disabled_plugins"].as_array().unwrap().is_empty() && warnings.is_empty(),
             "{warnings:?}"
         );
+    }
+
+    #[test]
+    fn a_file_for_containerd_1_means_the_same_to_containerd_2() {
+        let former = "version = 2\n[plugins.'io.containerd.grpc.v1.cri']\nenable_unprivileged_ports = false\n\
+            max_concurrent_downloads = 9\nsandbox_image = 'p'\nstream_idle_timeout = '1h'\nenable_selinux = false\n\
+            cni.max_conf_num = 2\ncontainerd = {snapshotter = 'zfs', runtimes.a.sandbox_mode = 'shim'}\n\
+            [plugins.'io.containerd.cri.v1.runtime']\nenable_selinux = true";
+        let present = "[plugins]\n'io.containerd.grpc.v1.cri'.stream_idle_timeout = '1h'\n\
+            'io.containerd.cri.v1.images' = {max_concurrent_downloads = 9, pinned_images.sandbox = 'p', snapshotter = 'zfs'}\n\
+            [plugins.'io.containerd.cri.v1.runtime']\nenable_unprivileged_ports = false\nenable_selinux = true\n\
+            cni.max_conf_num = 2\ncontainerd.runtimes.a.sandboxer = 'shim'";
+        let [former, present] =
+            [former, present].map(|text| with(Version(2, 1), &[("a.toml", text)]).unwrap());
+        assert_eq!(former, present);
+        assert_eq!(former.0["enable_unprivileged_ports"], false.into());
     }
 
     #[test]

@@ -1,20 +1,17 @@
 //! Prepares and starts containerd.
 
 use crate::additions::{self, Merged};
-use crate::{damage, registries_yaml};
-use anyhow::{Context, Result, bail};
-use nix::sys::memfd::{MFdFlags, memfd_create};
+use crate::release::{self, Release, version};
+use crate::{damage, logins, registries_yaml, takeover};
+use anyhow::{Context, Result};
 use skep_host::programs::exec;
 use skep_host::record::Record;
 use skep_host::secrets;
 use skep_host::{entries, programs};
-use skep_machine::containerd::{Containerd, Version};
+use skep_machine::containerd::Containerd;
 use skep_machine::{PAUSE_IMAGE, Paths, Settings, files, proxy, registries};
 use std::ffi::OsString;
-use std::fs::File;
-use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 /// Archive of the package's sandbox image.
 const PAUSE_ARCHIVE: &str = "skep-pause.tar";
@@ -22,10 +19,8 @@ const PAUSE_ARCHIVE: &str = "skep-pause.tar";
 /// Writes containerd's configuration, and replaces this process by it; returns only when that fails.
 pub(super) fn run(paths: &Paths, settings: &Settings, record: &Record) -> Result<()> {
     let node_files = paths.node();
-    let Some(program) = programs::find(paths, "containerd") else {
-        bail!("containerd is missing: install the package containerd")
-    };
-    let Merged { text, warnings, .. } = configuration(paths, &program)?;
+    let path = search_path(paths)?;
+    let (release, Merged { text, warnings, .. }) = takeover::choose(paths, Release::installed(paths, &path))?;
     // The state is missing only at the first start after a boot, when no container runs. `root_path` puts layers elsewhere.
     if !node_files.containerd_state.exists() && !text.contains("root_path") {
         damage::repair(&node_files.containerd_root)?;
@@ -36,7 +31,8 @@ pub(super) fn run(paths: &Paths, settings: &Settings, record: &Record) -> Result
     {
         std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     }
-    let hosts = registries_yaml::read(paths)?.hosts.with_mirrors(settings.values("registry-mirrors"));
+    let wanted = registries_yaml::read(paths)?;
+    let hosts = wanted.hosts.with_mirrors(settings.values("registry-mirrors"));
     for registry in registries::write(&paths.registries(), &hosts)? {
         let file = paths.registries().join(&registry).join("hosts.toml");
         eprintln!(
@@ -44,14 +40,16 @@ pub(super) fn run(paths: &Paths, settings: &Settings, record: &Record) -> Result
             file.display()
         );
     }
+    logins::write(paths, &wanted.logins, || dump(&release.daemon, &text).map(|(all, _)| all))?;
+    release.offer_shim(paths)?;
     let file = paths.containerd_config();
     files::replace(&file, text.as_bytes(), secrets::mode(&text))?;
     let proxy = proxy::environment(settings, &record.cluster, &record.node, |name| std::env::var(name).ok());
     let mut variables: Vec<(&str, OsString)> =
         proxy.into_iter().map(|(name, value)| (name, value.into())).collect();
-    variables.push(("PATH", search_path(&program)?));
+    variables.push(("PATH", path));
     let arguments = [OsString::from("--config"), file.into()];
-    Err(exec(&program, &arguments, &variables))
+    Err(exec(&release.daemon, &arguments, &variables))
 }
 
 /// What a person should correct, although containerd runs.
@@ -59,10 +57,9 @@ pub fn findings(paths: &Paths) -> Vec<String> {
     if paths.machine_runtime().exists() {
         return Vec::new();
     }
-    let installed = || version(&programs::find(paths, "containerd")?).ok();
     let file = paths.registries_yaml();
     // `configuration` reports a file that cannot be read.
-    let ignored = registries_yaml::read(paths).unwrap_or_default().warnings(installed);
+    let ignored = registries_yaml::read(paths).unwrap_or_default().skipped;
     let mut found: Vec<String> = ignored.iter().map(|text| format!("{}: {text}", file.display())).collect();
     found.extend(damage::set_aside(&paths.node().containerd_root).map(|dir| {
         format!("damaged data of containerd was set aside: import again the images that you imported by hand, and delete {}", dir.display())
@@ -89,48 +86,38 @@ pub fn configuration(paths: &Paths, program: &Path) -> Result<Merged> {
         has_runc: programs::find(paths, "runc").is_some(),
         ..Containerd::of(&node_files)
     };
-    let own = own.config(version) + &registries_yaml::read(paths)?.logins(version.format());
-    let merged = additions::merged(paths, &own, version.format())?;
+    // A file that cannot be read is an error of the configuration.
+    registries_yaml::read(paths)?;
+    let mut merged = additions::merged(paths, &own.config(version), version.format())?;
     if merged.has_additions {
         let dir = paths.containerd_additions();
-        accepts(program, &merged.text).with_context(|| {
-            format!("containerd refuses its settings: correct the files in {}", dir.display())
-        })?;
+        let (name, dir) = (format!("containerd {}.{}", version.0, version.1), dir.display());
+        let (_, unknown) = dump(program, &merged.text)
+            .with_context(|| format!("{name} refuses its settings: correct the files in {dir}"))?;
+        let warning = |key| format!("{name} ignores the key {key}: correct the files in {dir}");
+        merged.warnings.extend(unknown.iter().map(warning));
     }
     Ok(merged)
 }
 
-/// Lets containerd read a configuration, which touches no disk, since it may have passwords.
-fn accepts(program: &Path, text: &str) -> Result<()> {
-    let mut file = File::from(memfd_create("containerd.toml", MFdFlags::MFD_CLOEXEC)?);
-    file.write_all(text.as_bytes())?;
-    let output =
-        Command::new(program).args(["--config", "/dev/stdin", "config", "dump"]).stdin(file).output()?;
-    if !output.status.success() {
-        bail!("{}", String::from_utf8_lossy(&output.stderr).lines().next_back().unwrap_or_default());
-    }
-    Ok(())
+/// Lets containerd read a configuration. Returns it with all defaults, and the unknown keys, which containerd names from 2.0 on.
+pub(super) fn dump(program: &Path, text: &str) -> Result<(String, Vec<String>)> {
+    let [all, log] = release::ask(program, &["--config", "/dev/stdin", "config", "dump"], text)?;
+    let key = |line: &str| {
+        let (_, rest) = line.split_once("Ignoring unknown key")?.1.split_once(" key=")?;
+        let words = rest.strip_prefix('"').map_or(rest.split(' ').next(), |rest| rest.split('"').next());
+        Some(words?.replace(' ', "."))
+    };
+    Ok((all, log.lines().filter_map(key).collect()))
 }
 
-/// The version of a containerd, which must be a supported one.
-fn version(program: &Path) -> Result<Version> {
-    let output = Command::new(program).arg("--version").output();
-    let output = output.with_context(|| format!("cannot run {}", program.display()))?;
-    let output = String::from_utf8_lossy(&output.stdout);
-    let version = Version::parse(&output)
-        .with_context(|| format!("{} has an unknown version: {output:?}", program.display()))?;
-    if version < Version::OLDEST {
-        bail!("containerd {}.{} is too old: install 1.6 or later", version.0, version.1);
-    }
-    Ok(version)
-}
-
-/// The `PATH` for a containerd. Its own directory is the first, because the shim must be of the same release.
-fn search_path(program: &Path) -> Result<OsString> {
+/// The `PATH` for containerd. The link to the shim is the first, and then the directory of the installed containerd.
+fn search_path(paths: &Paths) -> Result<OsString> {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let own = program.parent().map(Path::to_path_buf);
+    let own = programs::find(paths, "containerd").and_then(|program| Some(program.parent()?.to_owned()));
+    let first = [release::links(paths)].into_iter().chain(own);
     let system = ["/usr/sbin", "/sbin"].map(PathBuf::from);
-    Ok(std::env::join_paths(own.into_iter().chain(std::env::split_paths(&path)).chain(system))?)
+    Ok(std::env::join_paths(first.chain(std::env::split_paths(&path)).chain(system))?)
 }
 
 /// Whether this process lacks CAP_SYS_RESOURCE, as in a container, and so cannot protect others from the OOM killer.
@@ -167,7 +154,7 @@ mod tests {
             configuration(&paths, &program).map(|merged| merged.text).map_err(|error| format!("{error:#}"))
         };
         assert!(with("true").unwrap().contains("\nnetns_mounts_under_state_dir = false\n"));
-        assert!(with("'yes'").unwrap_err().contains("containerd refuses its settings"));
+        assert!(with("'yes'").unwrap_err().contains("refuses its settings: correct the files"));
         std::fs::create_dir_all(paths.node().containerd_state.join("io.containerd.grpc.v1.cri/netns/cni-1"))
             .unwrap();
         assert!(with("true").unwrap().contains("\nnetns_mounts_under_state_dir = true\n"));

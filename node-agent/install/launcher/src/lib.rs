@@ -5,9 +5,12 @@ mod bolt;
 pub mod containerd;
 mod damage;
 mod dns_user;
+mod logins;
 pub mod loopback;
 pub mod lost_registries;
 mod registries_yaml;
+mod release;
+pub mod takeover;
 pub mod upgrade;
 
 use anyhow::{Context, Result, bail};
@@ -143,12 +146,14 @@ pub fn run(paths: &Paths, program: Program, restrict_files: fn(&Paths, Role) -> 
                 });
                 variables.extend(proxy.into_iter().map(|(name, value)| (name, value.into())));
             }
-            exec_daemon(
-                paths,
-                "skep-agent",
-                &commands::agent(&cluster, node, &node_files, &settings),
-                &variables,
-            )
+            let mut arguments = commands::agent(&cluster, node, &node_files, &settings);
+            if !paths.machine_runtime().exists() {
+                arguments.extend(["--host-logins".into(), logins::file(paths).into()]);
+            }
+            if takeover::applies(paths) && paths.is_machine() {
+                arguments.extend(["--skep-program".into(), std::env::current_exe()?.into()]);
+            }
+            exec_daemon(paths, "skep-agent", &arguments, &variables)
         }
     }
 }

@@ -1,9 +1,9 @@
 //! Reads k3s' `registries.yaml`: mirrors, logins and CAs. What containerd cannot honour is named.
 
+use crate::logins::Logins;
 use anyhow::{Context, Result, bail, ensure};
 use base64::{Engine, engine::general_purpose::STANDARD};
 use serde::Deserialize;
-use skep_machine::containerd::{Version, quoted};
 use skep_machine::registries::{DOCKER_HUB, Mirror, OTHERS, Registries, Tls};
 use skep_machine::{Paths, text};
 use std::collections::BTreeMap;
@@ -58,10 +58,9 @@ struct TlsFiles {
 #[derive(Default)]
 pub(super) struct Configuration {
     pub(super) hosts: Registries,
-    /// By host: containerd's name of a credential, and its value.
-    logins: BTreeMap<String, (&'static str, String)>,
+    pub(super) logins: Logins,
     /// Why mirrors are not used.
-    skipped: Vec<String>,
+    pub(super) skipped: Vec<String>,
 }
 
 /// Reads the machine's file, which need not exist.
@@ -127,7 +126,6 @@ impl Login {
         let [user, password, both, token] = [self.username, self.password, self.auth, self.identity_token]
             .map(|text| text.filter(|text| !text.is_empty()));
         Ok(match (user, password, both, token) {
-            // In base64, a password has no character that hides it from the redaction of support bundles.
             (Some(user), Some(password), ..) => Some(("auth", STANDARD.encode(format!("{user}:{password}")))),
             (.., Some(token)) => Some(("identitytoken", token)),
             (.., Some(both), _) => {
@@ -206,7 +204,7 @@ fn parse(text: &str, exists: impl Fn(&Path) -> bool) -> Result<Configuration> {
                 name != OTHERS,
                 "configs.*.auth: this login would be sent to every registry: name its host"
             );
-            all.logins.insert(name.clone(), credential);
+            all.logins.insert(name.clone(), [credential].into());
         }
         let is_configured = tls.is_some() || all.logins.contains_key(&name);
         let tls = tls.unwrap_or_default().tls(&exists).with_context(|| format!("configs.{key}.tls"))?;
@@ -215,38 +213,9 @@ fn parse(text: &str, exists: impl Fn(&Path) -> bool) -> Result<Configuration> {
     Ok(all)
 }
 
-impl Configuration {
-    /// The parts of the file that have no effect, or may have none with the installed containerd.
-    pub(super) fn warnings(mut self, installed: impl Fn() -> Option<Version>) -> Vec<String> {
-        if !self.logins.is_empty()
-            && let Some(Version(major, minor)) =
-                installed().filter(|found| *found > Version::LAST_WITH_LOGINS)
-        {
-            self.skipped.push(format!(
-                "containerd {major}.{minor} may ignore the logins: move them to /var/lib/kubelet/config.json, or install an earlier containerd"
-            ));
-        }
-        self.skipped
-    }
-
-    /// The tables with the logins, for containerd's configuration in this format.
-    pub(super) fn logins(&self, format: u32) -> String {
-        let plugin = if format > 2 { "io.containerd.cri.v1.images" } else { "io.containerd.grpc.v1.cri" };
-        let table = |(host, (name, value)): (&String, &(&str, String))| {
-            format!(
-                "[plugins.\"{plugin}\".registry.configs.{}.auth]\n  {name} = {}\n",
-                quoted(Path::new(host)),
-                quoted(Path::new(value))
-            )
-        };
-        self.logins.iter().map(table).collect()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skep_host::secrets;
 
     fn parsed(text: &str) -> Result<Configuration, String> {
         parse(text, |file| file.starts_with("/etc")).map_err(|error| format!("{error:#}"))
@@ -272,14 +241,8 @@ mod tests {
                 && files["harbor.example"]["host"].get("https://all.example").is_none()
         );
 
-        let (logins, login) = (all.logins(2), STANDARD.encode("robot$a:012345"));
-        assert!(
-            logins.contains(&format!("configs.\"harbor.example\".auth]\n  auth = \"{login}\""))
-                && logins.contains(DOCKER_HUB),
-            "{logins}"
-        );
-        let shown = secrets::redact(&logins.parse::<toml::Table>().unwrap().to_string());
-        assert!(!shown.contains(login.trim_end_matches('=')) && !shown.contains("t0ken"), "{shown}");
+        assert_eq!(all.logins["harbor.example"]["auth"], STANDARD.encode("robot$a:012345"));
+        assert_eq!(all.logins[DOCKER_HUB]["identitytoken"], "t0ken");
         assert!(
             ["", "# nothing\n", "---\nmirrors:\n---\n"]
                 .iter()
@@ -336,14 +299,7 @@ mod tests {
             let all = parsed(&format!("mirrors: {{a: {{{entry}}}, '*': {{endpoint: [m]}}}}")).unwrap();
             let files = all.hosts.files();
             assert!(!files["a"].contains("https://m") && files[OTHERS].contains("https://m"), "{files:?}");
-            assert!(all.warnings(|| None).concat().contains(expected), "{entry}");
+            assert!(all.skipped.concat().contains(expected), "{entry}");
         }
-    }
-
-    #[test]
-    fn logins_are_reported_where_containerd_may_ignore_them() {
-        let count = |text: &str, minor: u32| parsed(text).unwrap().warnings(|| Some(Version(2, minor))).len();
-        let login = "configs: {a: {auth: {identity_token: t}}}";
-        assert_eq!([count(login, 3), count(login, 4), count("", 4)], [0, 1, 0]);
     }
 }

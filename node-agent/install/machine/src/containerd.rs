@@ -13,8 +13,6 @@ pub struct Version(pub u32, pub u32);
 impl Version {
     /// The oldest supported version.
     pub const OLDEST: Version = Version(1, 6);
-    /// The last version for which containerd promises to read the logins in `registry.configs`.
-    pub const LAST_WITH_LOGINS: Version = Version(2, 3);
 
     /// Reads what `containerd --version` prints.
     #[must_use]

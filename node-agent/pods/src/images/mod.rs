@@ -12,6 +12,7 @@ use crate::api::Api;
 use crate::clock::steady;
 use crate::cri::Runtime;
 use crate::images::core::access::{PodCredentials, Standing, Verdict, Verification};
+use crate::images::core::host_logins::HostLogins;
 use crate::images::core::keyring::{Credential, Keyring};
 use crate::images::core::name::ImageName;
 use crate::images::core::provider::Provider;
@@ -55,6 +56,8 @@ pub struct PullSettings {
     pub providers: Vec<Provider>,
     /// Directory of their programs.
     pub provider_dir: PathBuf,
+    /// File with the node's logins for single hosts, which need not exist.
+    pub host_logins: Option<PathBuf>,
 }
 
 /// The images of the node; clones share them.
@@ -67,6 +70,7 @@ struct Shared {
     verification: Verification,
     /// File with the node's own logins for registries, which need not exist.
     logins: PathBuf,
+    host_logins: Option<PathBuf>,
     providers: Providers,
     records: Records,
     queue: Semaphore,
@@ -108,6 +112,7 @@ impl Images {
             api,
             verification: settings.verification,
             logins: data_dir.join("config.json"),
+            host_logins: settings.host_logins,
             records: Records::open(&data_dir.join("image-pulls")),
             queue: Semaphore::new(settings.parallel.unwrap_or(Semaphore::MAX_PERMITS)),
             failures: Mutex::default(),
@@ -246,7 +251,27 @@ impl Images {
         let mut found = keyring.find(&name.repository);
         found.extend(node_logins(&self.0.logins).await.find(&name.repository));
         found.extend(self.0.providers.find(pod, &name.repository).await);
+        found.extend(self.host_logins().await.find(&name.repository));
         PodCredentials { found, unread }
+    }
+
+    async fn host_logins(&self) -> HostLogins {
+        let Some(file) = &self.0.host_logins else { return HostLogins::default() };
+        read_logins(file, HostLogins::parse).await
+    }
+
+    /// Pulls the image of sandboxes if it is missing and the node has a login for it. Otherwise the runtime pulls it.
+    pub(crate) async fn provide_sandbox_image(&self, sandbox: &cri::PodSandboxConfig) -> Result<(), String> {
+        let logins = self.host_logins().await;
+        let name = logins.sandbox_image.as_ref().and_then(|name| name.parse::<ImageName>().ok());
+        let Some(name) = name else { return Ok(()) };
+        let credentials = logins.find(&name.repository);
+        if credentials.is_empty() || self.id(&name).await.is_some() {
+            return Ok(());
+        }
+        let failure = format!("failed to pull the sandbox image {:?}", name.reference);
+        let pulled = self.pull_or_cancel(name, credentials, sandbox.clone()).await;
+        pulled.map(drop).map_err(|why| format!("{failure}: {why}"))
     }
 
     /// Pulls an image, unless the last attempt for this pod has failed just before.
@@ -376,18 +401,24 @@ impl Images {
     }
 }
 
-/// The logins in a file of the node. It is read again for each pull, since they may expire.
+/// The logins in a `config.json` of the node.
 async fn node_logins(file: &Path) -> Keyring {
     let mut keyring = Keyring::default();
-    let added = match tokio::fs::read(file).await {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(error.to_string()),
-        Ok(text) => keyring.add_file(&text),
-    };
-    if let Err(why) = added {
-        tracing::warn!(file = %file.display(), %why, "cannot read the logins of this node for registries");
-    }
+    read_logins(file, |text| keyring.add_file(text)).await;
     keyring
+}
+
+/// The logins in a file of the node. It is read again for each pull, since they may expire.
+async fn read_logins<T: Default>(file: &Path, parse: impl FnOnce(&[u8]) -> Result<T, String>) -> T {
+    let found = match tokio::fs::read(file).await {
+        Err(error) if error.kind() == ErrorKind::NotFound => return T::default(),
+        Err(error) => Err(error.to_string()),
+        Ok(text) => parse(&text),
+    };
+    found.unwrap_or_else(|why| {
+        tracing::warn!(file = %file.display(), %why, "cannot read the logins of this node for registries");
+        T::default()
+    })
 }
 
 /// Names of a pod's pull secrets. Charts whose users configure none often leave an entry without a name.

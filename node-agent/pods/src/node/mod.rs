@@ -11,7 +11,7 @@ use crate::devices::manager::Assignments;
 use crate::eviction::core::Signal;
 use crate::eviction::core::thresholds::Policy;
 use crate::machine::{available_huge_pages, meminfo, read};
-use crate::node::core::health::{Health, conditions, of_runtime};
+use crate::node::core::health::{Health, SHORT_SHUTDOWN, conditions, of_runtime};
 use crate::node::core::registration::Registration;
 use crate::pod::admit::NodeView;
 use crate::pod::huge_pages;
@@ -157,6 +157,7 @@ pub struct NodeObject {
     pressure: NodePressure,
     /// Whether the machine is shutting down.
     shutdown: watch::Receiver<bool>,
+    short_shutdown: watch::Receiver<Option<String>>,
     assignments: Assignments,
 }
 
@@ -182,6 +183,7 @@ impl NodeObject {
             eviction: Arc::default(),
             pressure: NodePressure::default(),
             shutdown: watch::channel(false).1,
+            short_shutdown: watch::channel(None).1,
             assignments,
         }
     }
@@ -196,9 +198,13 @@ impl NodeObject {
         Self { eviction: Arc::new(policy), pressure, ..self }
     }
 
-    /// Reports when the machine is shutting down.
-    pub fn with_shutdown(self, shutdown: watch::Receiver<bool>) -> Self {
-        Self { shutdown, ..self }
+    /// Reports when the machine is shutting down, and why pods would then get too little time.
+    pub fn with_shutdown(
+        self,
+        shutdown: watch::Receiver<bool>,
+        short_shutdown: watch::Receiver<Option<String>>,
+    ) -> Self {
+        Self { shutdown, short_shutdown, ..self }
     }
 
     /// Labels that the agent detects.
@@ -308,6 +314,7 @@ impl NodeObject {
         if *self.shutdown.borrow() {
             h.problems.push(well_known::SHUTTING_DOWN.to_owned());
         }
+        h.short_shutdown.clone_from(&self.short_shutdown.borrow());
         let conditions = self.pressure.conditions();
         h.memory = conditions.contains(&Condition::Memory);
         h.disk = conditions.contains(&Condition::Disk);
@@ -543,7 +550,10 @@ fn without_heartbeat(status: &Value) -> Value {
     }
     if let Some(list) = out["conditions"].as_array_mut() {
         list.retain(|c| {
-            matches!(c["type"].as_str(), Some("Ready" | "MemoryPressure" | "DiskPressure" | "PIDPressure"))
+            matches!(
+                c["type"].as_str(),
+                Some("Ready" | "MemoryPressure" | "DiskPressure" | "PIDPressure" | SHORT_SHUTDOWN)
+            )
         });
         list.sort_by_key(|c| c["type"].as_str().unwrap_or_default().to_owned());
     }

@@ -17,6 +17,8 @@ use tokio::sync::watch;
 
 /// Time until the next attempt to reach systemd-logind.
 const RETRY: Duration = Duration::from_secs(10);
+/// Interval between questions for the time that systemd-logind grants.
+const RECHECK: Duration = Duration::from_secs(60);
 /// How long to wait until the API server has the status of the ended pods.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -28,10 +30,12 @@ pub struct ShutdownWatcher {
     pub policy: Policy,
     /// Whether the machine is shutting down.
     pub state: watch::Sender<bool>,
+    /// Why pods would get less time than the policy says, with the remedy.
+    pub shortfall: watch::Sender<Option<String>>,
 }
 
 impl ShutdownWatcher {
-    /// Spawns the task, which runs until the agent exits, or until it is clear that shutdowns do not wait.
+    /// Spawns the task, which runs until the agent exits, unless shutdowns are not to wait.
     pub fn spawn(self) {
         tokio::spawn(self.run());
     }
@@ -40,44 +44,74 @@ impl ShutdownWatcher {
         if self.policy.total() == 0 {
             return;
         }
-        let Some(logind) = Logind::find() else {
-            tracing::warn!("systemd-logind is not running: a shutdown does not wait for pods");
-            return;
-        };
-        let mut last = String::new();
         loop {
-            let error = match self.follow(&logind).await {
-                Ok(()) => "the connection was lost".to_owned(),
-                Err(error) => error.to_string(),
+            let error = match Logind::find() {
+                None => "it is not running".to_owned(),
+                Some(logind) => match self.follow(&logind).await {
+                    Ok(()) => "the connection was lost".to_owned(),
+                    Err(error) => error.to_string(),
+                },
             };
-            if error != last {
-                tracing::warn!(%error, "cannot follow shutdowns of the machine; retrying");
-                last = error;
-            }
+            self.report(Some(format!(
+                "a shutdown does not wait for pods: start systemd-logind ({error}), or remove shutdown-grace-period"
+            )));
             tokio::time::sleep(RETRY).await;
         }
     }
 
+    fn report(&self, shortfall: Option<String>) {
+        if self.shortfall.send_replace(shortfall.clone()) != shortfall {
+            match shortfall {
+                Some(why) => tracing::warn!("{why}"),
+                None => tracing::info!("a shutdown of the machine waits for pods again"),
+            }
+        }
+    }
+
+    /// The seconds for which logind delays a shutdown now.
+    async fn granted(&self, logind: &Logind) -> io::Result<u64> {
+        let (logind, wanted) = (logind.clone(), self.policy.total());
+        let granted = blocking(move || logind.longest_delay()).await?.as_secs();
+        self.report((granted < wanted).then(|| {
+            format!(
+                "a shutdown waits only {granted} of {wanted} s for pods: raise the last InhibitDelayMaxSec in \
+                 `systemd-analyze cat-config systemd/logind.conf`, and run `systemctl kill -s HUP systemd-logind`"
+            )
+        }));
+        Ok(granted)
+    }
+
     /// Follows shutdowns until the connection is lost.
     async fn follow(&self, logind: &Logind) -> io::Result<()> {
-        let (logind, seconds) = (logind.clone(), self.policy.total());
+        let (own, seconds) = (logind.clone(), self.policy.total());
         let (mut announcements, lock) = blocking(move || {
-            logind.allow_delay(seconds)?;
             // First, so that no announcement is missed.
-            let announcements = logind.announcements()?;
-            Ok((announcements, DelayLock::take()?))
+            let announcements = own.announcements()?;
+            let lock = DelayLock::take()?;
+            if let Err(error) = own.allow_delay(seconds) {
+                tracing::warn!(%error, "cannot raise the time for which systemd-logind delays a shutdown");
+            }
+            Ok((announcements, lock))
         })
         .await?;
-        let mut lock = Some(lock);
-        tracing::info!(seconds, "a shutdown of the machine waits for pods");
-        while let Some(begins) = announcements.recv().await {
+        let (mut lock, mut granted) = (Some(lock), self.granted(logind).await?);
+        tracing::info!(seconds = seconds.min(granted), "a shutdown of the machine waits for pods");
+        loop {
+            let begins = match tokio::time::timeout(RECHECK, announcements.recv()).await {
+                Ok(Some(begins)) => begins,
+                Ok(None) => return Ok(()),
+                Err(_) => {
+                    granted = self.granted(logind).await.unwrap_or(granted);
+                    continue;
+                }
+            };
             let what = if begins { "event" } else { "cancellation" };
             let message = format!("Shutdown manager detected shutdown {what}");
             self.pods.context().api.node_event(Severity::Normal, NODE_SHUTDOWN, message);
             self.state.send_replace(begins);
             if begins {
                 tracing::info!("the machine is shutting down; ending pods");
-                self.end_pods().await;
+                self.end_pods(&self.policy.within(granted)).await;
                 let held = lock.take();
                 blocking(move || {
                     drop(held);
@@ -88,13 +122,12 @@ impl ShutdownWatcher {
                 lock = Some(blocking(DelayLock::take).await?);
             }
         }
-        Ok(())
     }
 
     /// Ends all pods, one group after the other.
-    async fn end_pods(&self) {
+    async fn end_pods(&self, policy: &Policy) {
         let pods = self.pods.active("");
-        for (seconds, group) in self.policy.groups(&pods) {
+        for (seconds, group) in policy.groups(&pods) {
             for pod in &group {
                 let termination = Termination {
                     reason: REASON.into(),

@@ -52,6 +52,19 @@ impl Policy {
         self.0.iter().map(|period| u64::from(period.seconds)).sum()
     }
 
+    /// The policy if a shutdown waits for so many seconds at most. All periods shrink alike, so that the last pods still get time.
+    #[must_use]
+    pub fn within(&self, granted: u64) -> Self {
+        let (total, mut sum, mut given) = (u128::from(self.total()), 0, 0);
+        let shrink = |period: &Period| {
+            sum += u128::from(period.seconds);
+            let end = (sum * total.min(granted.into())).checked_div(total).unwrap_or(0);
+            let seconds = u32::try_from(end - std::mem::replace(&mut given, end)).unwrap_or(period.seconds);
+            Period { seconds, ..*period }
+        };
+        Self(self.0.iter().map(shrink).collect())
+    }
+
     /// The pods that end together, in order, with their time in seconds.
     pub fn groups<'a>(&self, pods: &'a [Arc<Pod>]) -> Vec<(u32, Vec<&'a Arc<Pod>>)> {
         let priority = |pod: &Pod| pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0);
@@ -113,6 +126,15 @@ mod tests {
             [(20, vec![0, -5, 1_000_000_000]), (10, vec![2_000_001_000, 2_000_000_000])]
         );
         assert_eq!(groups(&policy, &all[..1]), [(10, vec![2_000_001_000])], "no time for an empty group");
+    }
+
+    #[test]
+    fn pods_share_the_time_that_is_granted() {
+        let policy: Policy = "0=50s,1=0s,2=10s".parse().unwrap();
+        assert_eq!(policy.within(30), "0=25s,1=0s,2=5s".parse().unwrap());
+        assert_eq!(policy.within(5), "0=4s,1=0s,2=1s".parse().unwrap());
+        assert_eq!(policy.within(u64::MAX), policy);
+        (0..70).for_each(|granted| assert_eq!(policy.within(granted).total(), granted.min(60)));
     }
 
     #[test]

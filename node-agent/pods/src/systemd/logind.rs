@@ -14,6 +14,7 @@ const OBJECT: &str = "/org/freedesktop/login1";
 const INTERFACE: &str = "org.freedesktop.login1.Manager";
 const ANNOUNCEMENT: &str = "PrepareForShutdown";
 const RULE: &str = "type='signal',interface='org.freedesktop.login1.Manager',member='PrepareForShutdown'";
+const CONFIG: &str = "/etc/systemd/logind.conf.d/zz-skep.conf";
 /// Reads a property.
 const GET: Method = Method {
     service: SERVICE,
@@ -29,7 +30,7 @@ const SIGHUP: u32 = 1;
 #[derive(Debug, Clone)]
 pub struct Logind {
     bus: PathBuf,
-    /// File that raises the maximum delay.
+    /// File that raises the maximum delay. The last name wins, and Ubuntu has `unattended-upgrades-logind-maxdelay.conf`.
     config: PathBuf,
 }
 
@@ -37,10 +38,7 @@ impl Logind {
     /// That of this machine, if it runs.
     pub fn find() -> Option<Self> {
         let runs = Path::new("/run/systemd/seats").is_dir();
-        runs.then(|| Self {
-            bus: "/run/dbus/system_bus_socket".into(),
-            config: "/etc/systemd/logind.conf.d/99-skep.conf".into(),
-        })
+        runs.then(|| Self { bus: "/run/dbus/system_bus_socket".into(), config: CONFIG.into() })
     }
 
     fn connect(&self) -> io::Result<Connection> {
@@ -50,7 +48,7 @@ impl Logind {
     }
 
     /// The longest time for which it delays a shutdown.
-    fn longest_delay(&self) -> io::Result<Duration> {
+    pub(crate) fn longest_delay(&self) -> io::Result<Duration> {
         let mut body = Writer::default();
         body.text(INTERFACE);
         body.text("InhibitDelayMaxUSec");
@@ -58,7 +56,7 @@ impl Logind {
         answer.numbers.first().copied().map(Duration::from_micros).ok_or_else(invalid_response)
     }
 
-    /// Makes sure that a shutdown can be delayed for so long; as the kubelet does, by a configuration file if necessary.
+    /// Asks that a shutdown can be delayed for so long, which another file may overrule; as the kubelet does, by a configuration file if necessary.
     pub(crate) fn allow_delay(&self, seconds: u64) -> io::Result<()> {
         let wanted = Duration::from_secs(seconds);
         if self.longest_delay()? >= wanted {
@@ -71,6 +69,8 @@ impl Logind {
             "# Time for pods to end: shutdown-grace-period of skep-agent.\n[Login]\nInhibitDelayMaxSec={seconds}\n"
         );
         std::fs::write(&self.config, text)?;
+        // The name of earlier versions.
+        let _ = std::fs::remove_file(self.config.with_file_name("99-skep.conf"));
         let mut body = Writer::default();
         body.text("systemd-logind.service");
         body.text("all");
@@ -79,14 +79,11 @@ impl Logind {
         // It reads its configuration soon after the signal.
         for _ in 0..10 {
             if self.longest_delay()? >= wanted {
-                return Ok(());
+                break;
             }
             std::thread::sleep(Duration::from_millis(200));
         }
-        Err(io::Error::other(format!(
-            "systemd-logind delays shutdowns for less than {seconds} s although {} says so: look for another InhibitDelayMaxSec",
-            self.config.display()
-        )))
+        Ok(())
     }
 
     /// Sends `true` when a shutdown begins, and `false` when it was cancelled. The channel closes when the connection is lost.
@@ -173,7 +170,9 @@ mod tests {
                     None => (reply("s", &[":1.7"]), false),
                     Some("InhibitDelayMaxUSec") => (reply("v", &[delay.as_str()]), false),
                     Some("all") => {
-                        let text = std::fs::read_to_string(config).unwrap();
+                        let files = std::fs::read_dir(config.parent().unwrap()).unwrap();
+                        let last = files.map(|file| file.unwrap().path()).max().unwrap();
+                        let text = std::fs::read_to_string(last).unwrap();
                         let (_, seconds) = text.trim().rsplit_once('=').unwrap();
                         delay = format!("{seconds}000000");
                         (reply("", &[]), false)
@@ -191,13 +190,22 @@ mod tests {
     #[test]
     fn shutdowns_wait_long_enough_and_are_announced() {
         let dir = tempfile::tempdir().unwrap();
-        let logind = Logind { bus: dir.path().join("bus"), config: dir.path().join("conf.d/99-skep.conf") };
+        let logind = Logind { bus: dir.path().join("bus"), config: dir.path().join(&CONFIG[1..]) };
+        let other = |name: &str, seconds: u32| {
+            let file = logind.config.with_file_name(name);
+            std::fs::create_dir_all(file.parent().unwrap()).unwrap();
+            std::fs::write(file, format!("[Login]\nInhibitDelayMaxSec={seconds}\n")).unwrap();
+        };
+        other("unattended-upgrades-logind-maxdelay.conf", 30);
         let (listener, config) = (UnixListener::bind(&logind.bus).unwrap(), logind.config.clone());
         let server = std::thread::spawn(move || serve(&listener, &config));
         logind.allow_delay(5).unwrap();
         assert!(!logind.config.exists(), "logind waits as long by default");
         logind.allow_delay(60).unwrap();
         assert_eq!(logind.longest_delay().unwrap(), Duration::from_secs(60));
+        other("zzz.conf", 70);
+        logind.allow_delay(90).unwrap();
+        assert_eq!(logind.longest_delay().unwrap(), Duration::from_secs(70));
         let mut announcements = logind.announcements().unwrap();
         let mut next = || announcements.blocking_recv();
         assert_eq!([next(), next(), next()], [Some(true), Some(false), None]);

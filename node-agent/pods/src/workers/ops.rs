@@ -120,7 +120,10 @@ pub async fn make_sandbox(cx: Context, pod: Arc<Pod>, attempt: u32, changed: boo
     let started = match sandboxes::prepare(&cx, &pod).await {
         Ok((handler, users)) => {
             let config = sandbox::config(&pod, attempt, &cx.node, users);
-            cx.rt.run_sandbox(config, &handler).await.map_err(|e| e.message)
+            match cx.images.provide_sandbox_image(&config).await {
+                Ok(()) => cx.rt.run_sandbox(config, &handler).await.map_err(|e| e.message),
+                Err(why) => Err(why),
+            }
         }
         Err(why) => Err(why),
     };

@@ -60,9 +60,13 @@ impl Need {
 
 fn servers(layout: &Layout) -> Result<()> {
     prereq::ensure(&[prereq::RUN, prereq::TEST])?;
-    // Without an S3 server and a registry, their tests say that they are skipped.
+    // Without an S3 server, a registry and a newer containerd, their tests say that they are skipped.
     let registry = apt::unpack_with_libraries("docker-registry", &layout.tools().join("docker-registry"));
-    for error in [registry.err(), conda::backup_programs(layout).err()].into_iter().flatten() {
+    let alone = |_: &apt::Suite, package: &str| Ok(vec![package.to_owned()]);
+    let containerd = apt::unpack_once(&layout.tools().join("containerd-sid"), "sid", &["containerd"], alone);
+    for error in
+        [registry.err(), containerd.err(), conda::backup_programs(layout).err()].into_iter().flatten()
+    {
         eprintln!("warning: {error:#}");
     }
     routers::install(layout)?;

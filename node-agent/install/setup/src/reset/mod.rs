@@ -233,6 +233,7 @@ fn files(paths: &Paths, keep_data: bool, was_node: bool) -> Vec<PathBuf> {
         node_files.cni_conf.join("10-skep.conflist"),
         node_files.cni_bin.join("skep-cni"),
         paths.at("/etc/systemd/logind.conf.d/99-skep.conf"),
+        paths.at("/etc/systemd/logind.conf.d/zz-skep.conf"),
     ];
     if was_node {
         // Earlier versions wrote a copy instead of a link. Any other file is the user's.

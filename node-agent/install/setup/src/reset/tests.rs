@@ -108,6 +108,7 @@ fn files_of_the_user_are_kept() {
         "/var/log/pods/a_b_c/0.log",
         "/etc/skep/config.yaml.d/50-flags.yaml",
         "/etc/systemd/logind.conf.d/99-skep.conf",
+        "/etc/systemd/logind.conf.d/zz-skep.conf",
     ]
     .map(|path| machine.write(path));
     let others = [

@@ -132,6 +132,7 @@ fn inspect(paths: &Paths, record: &Record) -> Report {
         Err(error) => report.problems.push(format!("{error:#}")),
     }
     report.warnings.extend(skep_launcher::containerd::findings(paths));
+    report.problems.extend(skep_launcher::takeover::unfinished(paths));
     report.problems.extend(skep_launcher::upgrade::unfinished(paths));
     certificates(paths, record, &mut report);
     let known = servers::known(paths).into_iter().map(|at| format!("https://{at}"));

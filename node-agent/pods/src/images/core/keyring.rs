@@ -115,7 +115,7 @@ impl Keyring {
 }
 
 /// An entry of Docker's configuration.
-fn login(entry: &Value) -> Result<cri::AuthConfig, &'static str> {
+pub(super) fn login(entry: &Value) -> Result<cri::AuthConfig, &'static str> {
     let text = |key: &str| go::field(entry, key).as_str().unwrap_or_default().to_owned();
     let (mut username, mut password) = (text("username"), text("password"));
     let auth = text("auth");

@@ -18,7 +18,12 @@ pub struct Health {
     pub disk: bool,
     /// PID pressure.
     pub pids: bool,
+    /// Why a shutdown would give pods less time than the settings say.
+    pub short_shutdown: Option<String>,
 }
+
+/// The type of the condition for [`Health::short_shutdown`]. A node has it only if it has ever applied.
+pub const SHORT_SHUTDOWN: &str = "ShutdownGracePeriodLimited";
 
 /// The conditions of the Node object; transition times of unchanged conditions are kept.
 pub fn conditions(h: &Health, before: &[Value], now: Timestamp) -> Vec<Value> {
@@ -60,7 +65,13 @@ pub fn conditions(h: &Health, before: &[Value], now: Timestamp) -> Vec<Value> {
             if ready { "kubelet is posting ready status".to_owned() } else { h.problems.join(", ") },
         ),
     ];
+    let shutdown = match &h.short_shutdown {
+        Some(why) => Some((SHORT_SHUTDOWN, true, "DelayNotGranted", why.clone())),
+        None => (before.iter().any(|c| c["type"] == SHORT_SHUTDOWN))
+            .then(|| (SHORT_SHUTDOWN, false, "DelayGranted", "a shutdown waits as configured".to_owned())),
+    };
     rows.into_iter()
+        .chain(shutdown)
         .map(|(kind, on, reason, message)| {
             let status = if on { "True" } else { "False" };
             let old = before.iter().find(|c| c["type"] == kind && c["status"] == status);
@@ -105,6 +116,18 @@ mod tests {
 
     fn condition(kind: &str, status: bool, reason: &str, message: &str) -> RuntimeCondition {
         RuntimeCondition { r#type: kind.into(), status, reason: reason.into(), message: message.into() }
+    }
+
+    #[test]
+    fn a_short_shutdown_is_a_condition_until_it_is_corrected() {
+        let after = |why: Option<&str>, before: &[Value]| {
+            let health = Health { short_shutdown: why.map(str::to_owned), ..Health::default() };
+            conditions(&health, before, Timestamp::UNIX_EPOCH).split_off(4)
+        };
+        assert!(after(None, &[]).is_empty());
+        let short = after(Some("30 of 60 s"), &[]);
+        assert!(short[0]["status"] == "True" && short[0]["message"] == "30 of 60 s");
+        assert_eq!(after(None, &short)[0]["status"], "False");
     }
 
     #[test]
