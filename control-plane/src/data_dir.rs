@@ -1,8 +1,10 @@
 //! What is missing in the data directory of a server that has run before. Without these checks, it would begin another cluster at the
 //! address of the former one, and nodes that connect there would end their pods.
 
-use anyhow::ensure;
-use skep_store::{Store, StoreError};
+use anyhow::bail;
+use skep_apiserver::encryption;
+use skep_pki::{Pki, PkiError};
+use skep_store::{DataFormat, RestoreDir, Store, StoreError};
 use std::path::Path;
 
 /// The file in the data directory with the size of the objects when this server first had a quota, in bytes.
@@ -30,29 +32,42 @@ pub(crate) fn check_store(data_dir: &Path) -> Result<(), StoreError> {
     Err(StoreError::Corrupt { path, offset: 0, what })
 }
 
-/// Fails if one of several servers lacks a key that they share. An only server gets a new one, with a warning.
-pub(crate) fn check_keys(data_dir: &Path) -> anyhow::Result<()> {
-    let pki = data_dir.join("pki");
-    // After a rotation, the other files are copies.
-    if !Store::has_data(&data_dir.join("store")) || pki.join("rotation.json").exists() {
-        return Ok(());
+/// The stems of the keys that a server with data lacks, and on which nodes, tokens or other servers depend.
+pub(crate) fn lost_keys(data_dir: &Path) -> Result<Vec<&'static str>, PkiError> {
+    let (store, mut lost) = (data_dir.join("store"), Vec::new());
+    // The store reports an unfinished restore.
+    if !Store::has_data(&store) || RestoreDir::is_interrupted(&store) {
+        return Ok(lost);
     }
-    let has_others = has_had_others(data_dir);
     // An only server may never have had these.
-    let of_several = ["peer-ca.key", "front-proxy-ca.key"].into_iter().filter(|_| has_others);
-    for file in ["ca.key", "sa.key"].into_iter().chain(of_several).map(|name| pki.join(name)) {
-        let name = file.display();
-        ensure!(
-            file.exists() || !has_others,
-            "{name} is missing, and all servers need the same one: copy it and the file of its public key from another server"
-        );
-        if !file.exists() {
-            tracing::warn!(
-                "{name} is missing; with a new key, what the former one has signed is no longer accepted"
-            );
+    let of_several = ["peer-ca", "front-proxy-ca"].into_iter().filter(|_| has_had_others(data_dir));
+    for stem in ["ca", "sa"].into_iter().chain(of_several) {
+        if !Pki::has_key(&data_dir.join("pki"), stem)? {
+            lost.push(stem);
         }
     }
-    Ok(())
+    Ok(lost)
+}
+
+/// Fails if a server with data lacks a key. `restore` says how to restore a snapshot.
+pub(crate) fn check_keys(data_dir: &Path, restore: impl FnOnce() -> String) -> anyhow::Result<()> {
+    let Some(stem) = lost_keys(data_dir)?.first().copied() else { return Ok(()) };
+    let (file, restore) = (data_dir.join(format!("pki/{stem}.key")), restore());
+    let (file, dir) = (file.display(), data_dir.display());
+    if has_had_others(data_dir) {
+        bail!(
+            "{file} is missing, and all servers need the same one: copy it and the file of its public key from another server. If there \
+             is none, {restore}"
+        );
+    }
+    let format = DataFormat::of(&data_dir.join("store"));
+    if !format.is_ok_and(|format| encryption::check_key_file(data_dir, format).is_ok()) {
+        bail!("{file} is missing, and the data cannot be read either: put {dir}/pki back, or {restore}");
+    }
+    bail!(
+        "{file} is missing, and nodes, kubeconfigs and tokens depend on the cluster's keys: put it back, or {restore}. To keep the data \
+         and give up all that the lost key has signed, run `skep-server new-keys --data-dir {dir}`"
+    )
 }
 
 #[cfg(test)]
@@ -79,6 +94,7 @@ mod tests {
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, text).unwrap();
         };
+        let check_keys = |dir: &Path| check_keys(dir, || "restore it".to_owned());
         write("pki/ca.crt", "");
         assert!(
             check_store(dir.path()).is_ok() && check_keys(dir.path()).is_ok(),
@@ -87,12 +103,37 @@ mod tests {
         write(INITIAL_SIZE, "0\n");
         assert!(check_store(dir.path()).unwrap_err().to_string().contains("mount its disk"));
         write("store/checkpoint/current", "");
-        assert!(check_store(dir.path()).is_ok() && check_keys(dir.path()).is_ok());
-        write("store/format", "skep-store 3\n");
+        check_store(dir.path()).unwrap();
+        // Format 2 is encrypted, and the file with its keys is missing, too.
+        for (format, has_new_keys) in [(1, true), (2, false), (3, false)] {
+            write("store/format", &format!("skep-store {format}\n"));
+            let refusal = check_keys(dir.path()).unwrap_err().to_string();
+            assert!(
+                refusal.contains("restore it") && refusal.contains("new-keys") == has_new_keys,
+                "{refusal}"
+            );
+        }
         for key in ["ca.key", "sa.key", "peer-ca.key", "front-proxy-ca.key"] {
             assert!(check_keys(dir.path()).unwrap_err().to_string().contains(&format!("/{key} is missing")));
             write(&format!("pki/{key}"), "");
         }
         check_keys(dir.path()).unwrap();
+    }
+
+    #[test]
+    fn a_rotation_stands_only_for_the_keys_that_it_has_replaced() {
+        let (dir, now) = (tempfile::tempdir().unwrap(), jiff::Timestamp::now());
+        let keys = dir.path().join("pki");
+        let pki = Pki::open_or_create(&keys, now).unwrap();
+        pki.service_account_key().unwrap();
+        let rotated = pki.next_step(skep_pki::Subject::TokenKey, now).unwrap();
+        fs::remove_dir_all(&keys).unwrap();
+        for (name, text) in
+            [("pki/rotation.json", rotated.text()), ("store/checkpoint/current", String::new())]
+        {
+            fs::create_dir_all(dir.path().join(name).parent().unwrap()).unwrap();
+            fs::write(dir.path().join(name), text).unwrap();
+        }
+        assert_eq!(lost_keys(dir.path()).unwrap(), ["ca"]);
     }
 }

@@ -31,7 +31,7 @@ use std::time::Duration;
 pub(crate) struct Cli {
     #[command(subcommand)]
     pub(crate) command: Option<Command>,
-    /// Instead of serving, check that this version accepts the other flags and reads the data of the server that runs at this URL
+    /// Instead of serving, check that this version accepts the other flags and reads the data of the server, which is stopped or runs at this URL
     #[arg(long, hide = true, value_name = "URL")]
     pub(crate) check_upgrade: Option<String>,
     #[command(flatten)]

@@ -50,7 +50,7 @@ impl Setup {
         let scheduler = crate::scheduling::configuration(flags.scheduler_config.as_deref())?;
         let listener = listen(SocketAddr::new(flags.bind_address, flags.secure_port)).await?;
         let lost = data_dir::check_store(&flags.data_dir);
-        data_dir::check_keys(&flags.data_dir)?;
+        data_dir::check_keys(&flags.data_dir, || flags.snapshots.restore_advice(&flags.data_dir))?;
         let keyring = Arc::new(Keyring::open(&flags.data_dir.join("pki"), joins, &flags.own_keys)?);
         let audit = flags.audit.start()?;
         let peers = match flags.peer_address {

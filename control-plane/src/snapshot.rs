@@ -135,21 +135,29 @@ impl SnapshotFlags {
         else {
             return error;
         };
-        let dir = data_dir.display();
         let rejoin = if has_had_others(data_dir) {
             "if the cluster has other servers that work, run `skep reset`, then let this one join again; otherwise "
         } else {
             ""
         };
+        anyhow!(
+            "{} is corrupt at byte {offset}: {what}; {rejoin}{}",
+            path.display(),
+            self.restore_advice(data_dir)
+        )
+    }
+
+    /// How to restore the newest snapshot in place of the server's data.
+    pub(crate) fn restore_advice(&self, data_dir: &Path) -> String {
+        let dir = data_dir.display();
         let (folder, writer) = (self.dir(data_dir), snapshots::writer(data_dir).ok());
-        let restore = match snapshots::newest(&folder, writer.as_deref()) {
+        match snapshots::newest(&folder, writer.as_deref()) {
             Ok(newest) => format!(
                 "move {dir}/store and {dir}/pki away, and run `skep-server snapshot restore {} --data-dir {dir}`",
                 folder.join(newest.name).display()
             ),
             Err(_) => "restore the data directory from a backup".to_owned(),
-        };
-        anyhow!("{} is corrupt at byte {offset}: {what}; {rejoin}{restore}", path.display())
+        }
     }
 }
 

@@ -170,9 +170,10 @@ async fn check(archive: &str, opening: Opening, count: usize) {
             run(restore.arg("--snapshot-key-file").arg(dir.path().join("backup.key")));
         }
     }
+    // Otherwise packages would not start this version, whether the server is stopped or runs.
+    run(program(&["--check-upgrade", "https://127.0.0.1:1"], &data_dir).env("TMPDIR", dir.path()));
     let (server, client) = start(&data_dir).await;
     assert_unchanged(&client, objects).await;
-    // Otherwise packages would not restart this server.
     let url = Config::from_file(&server.kubeconfig).unwrap().server;
     run(program(&["--check-upgrade", &url], &data_dir).env("TMPDIR", dir.path()));
     let manifests = dir.path().join("manifests");

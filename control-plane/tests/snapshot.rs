@@ -172,6 +172,18 @@ async fn the_check_of_an_upgrade_fails_for_what_this_version_cannot_read() {
     check(&server.port, &[], 0, "has read all");
     check(&server.port, &["--former-flag"], 2, "--former-flag");
     drop(server);
+    let files = || {
+        Command::new("tar")
+            .arg("-cC")
+            .arg(&data)
+            .args(["--sort=name", "pki", "store"])
+            .output()
+            .unwrap()
+            .stdout
+    };
+    let before = files();
+    check("1", &[], 0, "has read all");
+    assert!(!before.is_empty() && files() == before, "the check has changed the files of a stopped server");
 
     let settings = Settings { data_dir: data.clone(), configuration: None, reload: false };
     let (store, _) = encryption::open(&settings, skep_store::Config::new(data.join("store"))).await.unwrap();
@@ -179,6 +191,7 @@ async fn the_check_of_an_upgrade_fails_for_what_this_version_cannot_read() {
     let put = skep_store::Op::Put { key: "/registry/core/configmaps/default/a".into(), value };
     store.txn(skep_store::Txn { compare: Vec::new(), ops: vec![put] }).await.unwrap();
     store.shutdown().await;
+    check("1", &[], 1, "cannot read 1 of the objects: core/configmaps/default/a");
     let server = Server::start(&data, "0").await;
     check(&server.port, &[], 1, "cannot read 1 of the objects: core/configmaps/default/a");
     create(&server.client, "afterwards").await;

@@ -168,6 +168,12 @@ impl RotatedKeys {
 }
 
 impl Pki {
+    /// Whether a directory has the key `STEM.key`, or one that a rotation has put in its place.
+    pub fn has_key(dir: &Path, stem: &str) -> Result<bool, PkiError> {
+        Ok(read(&dir.join(format!("{stem}.key")))?.is_some()
+            || RotatedKeys::read(dir)?.slots.contains_key(stem))
+    }
+
     /// The CAs and keys that have been rotated.
     pub fn rotated(&self) -> &RotatedKeys {
         &self.rotated

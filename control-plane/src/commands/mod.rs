@@ -4,6 +4,7 @@ mod encryption;
 pub(crate) mod envtest;
 mod import;
 mod join;
+mod new_keys;
 mod progress;
 mod recover;
 mod rotate;
@@ -30,6 +31,8 @@ pub(crate) enum Command {
     Import(import::ImportCommand),
     /// Replace the CAs, the key of service account tokens or the administrator's kubeconfig of the running cluster
     Rotate(rotate::RotateCommand),
+    /// Create new keys for an only server that has lost its CA or its key of service account tokens
+    NewKeys(new_keys::NewKeysCommand),
     /// Make this server the only one of its cluster after the other servers were lost
     Recover(recover::RecoverCommand),
     /// Prepare an empty data directory, so that the next start joins an existing cluster as an additional server
@@ -97,6 +100,7 @@ impl Command {
             Command::Snapshot(command) => command.run(),
             Command::Import(command) => command.run(check_setting),
             Command::Rotate(command) => command.run(),
+            Command::NewKeys(command) => command.run(),
             Command::Recover(command) => command.run(),
             Command::Encryption(command) => command.run(),
             Command::Join(command) => command.run(),

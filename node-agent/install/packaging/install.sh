@@ -133,6 +133,7 @@ deb)
 rpm)
     dnf install --assumeyes "$work/$file"
     # dnf only warns if the script of a package fails.
+    [ ! -e /usr/lib/skep/former/bin/skep ] || fail "the machine keeps its former programs: see above, or run \`skep status\`."
     case $(readlink "/proc/$(systemctl show --value --property=MainPID skep-server)/exe" 2>/dev/null) in
     *' (deleted)') fail "the server still runs the former program: see above, or run \`skep status\`." ;;
     esac

@@ -78,9 +78,13 @@ enum Command {
         /// Report the controls of the CIS Kubernetes Benchmark instead; with the setting `hardening: cis` they are always reported
         #[arg(long, conflicts_with = "join")]
         cis: bool,
-        /// Check instead that the installed server reads a copy of the data of the running one, as packages do before a restart
+        /// Check instead that the installed server reads a copy of the data, and write a snapshot, as packages do. Until that
+        /// succeeds, the machine starts its former programs
         #[arg(long, conflicts_with_all = ["join", "cis"])]
         upgrade: bool,
+        /// With --upgrade: let the machine start the installed programs even if the check or the snapshot fails
+        #[arg(long, requires = "upgrade")]
+        force: bool,
     },
     /// Show or change the settings of the cluster
     Settings {
@@ -147,7 +151,7 @@ fn execute(cli: Cli) -> anyhow::Result<()> {
         Command::Status => status::status(&paths),
         Command::Reset(options) => reset::reset(&paths, options),
         Command::SupportBundle { output } => bundle::bundle(&paths, output.as_deref()),
-        Command::Check { upgrade: true, .. } => skep_launcher::upgrade::check(&paths),
+        Command::Check { upgrade: true, force, .. } => skep_launcher::upgrade::check(&paths, force),
         Command::Check { join, server, cis, .. } => skep_check::command(&paths, join, server, cis),
         Command::Completion { shell } => {
             clap_complete::generate(shell, &mut Cli::command(), "skep", &mut std::io::stdout());

@@ -421,7 +421,12 @@ mod slow {
         let output = third.patiently(&["reset"]);
         assert_eq!(output.code, Some(0), "{output:?}");
         assert!(output.err.contains("2 servers"), "{output:?}");
-        assert!(!third.root.join("var/lib/skep").exists());
+        let names_in = |dir: &str| {
+            let files = fs::read_dir(third.root.join(dir)).unwrap();
+            Vec::from_iter(files.map(|file| file.unwrap().file_name().into_string().unwrap()))
+        };
+        assert_eq!(names_in("var/lib/skep"), ["snapshots"]);
+        assert!(names_in("var/lib/skep/snapshots").iter().any(|name| name.starts_with("before-reset-")));
         let servers = call(&admin, Method::GET, "/skep/v1/servers", None).unwrap();
         assert_eq!(servers["servers"].as_array().unwrap().len(), 2, "{servers}");
         assert_eq!(names(&admin, "/api/v1/nodes"), ["one", "two"]);

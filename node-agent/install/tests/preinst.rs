@@ -49,7 +49,7 @@ impl Machine {
     fn refusal(&self) -> Option<String> {
         let root = self.0.path().to_str().unwrap();
         let mut script = include_str!("../packaging/deb/preinst").replace("@STORE_FORMAT@", "3");
-        for dir in ["/run/systemd/", "/proc/", "/sys/fs/", "/var/lib/"] {
+        for dir in ["/run/systemd/", "/proc/", "/sys/fs/", "/var/lib/", "/usr/"] {
             script = script.replace(dir, &format!("{root}{dir}"));
         }
         let mut shell = Command::new("sh");
@@ -107,6 +107,30 @@ fn a_server_refuses_while_another_machine_is_too_old() {
     machine.assert_refused("node node-2 runs with version 0.3.0");
     status(OLDEST);
     assert_eq!(machine.refusal(), None);
+}
+
+#[test]
+fn a_server_keeps_the_last_programs_that_have_passed_a_check() {
+    let machine = Machine::new(OLDEST);
+    let names = ["bin/skep", "bin/skep-server", "bin/skep-agent", "bin/skep-dns", "lib/skep/skep-cni"];
+    let (usr, former) = (machine.0.path().join("usr"), machine.0.path().join("usr/lib/skep/former"));
+    // Returns the versions of the former programs.
+    let install = |version: &str| {
+        assert_eq!(machine.refusal(), None);
+        for name in names {
+            let _ = fs::remove_file(usr.join(name));
+            machine.write(&format!("usr/{name}"), version);
+        }
+        names.map(|name| fs::read_to_string(former.join(name)).unwrap_or_default()).concat()
+    };
+    assert_eq!([install("1"), install("2")], ["", ""], "it is in no cluster");
+    machine.write("var/lib/skep/node.json", "");
+    assert_eq!([install("3"), install("4")], ["22222", "22222"]);
+    // So a check ends that has passed, and so does a script that was interrupted.
+    fs::remove_file(former.join("bin/skep")).unwrap();
+    assert_eq!(install("5"), "44444");
+    fs::remove_dir_all(machine.0.path().join("var/lib/skep/store")).unwrap();
+    assert_eq!(install("6"), "", "it has no server");
 }
 
 #[test]

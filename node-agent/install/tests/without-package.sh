@@ -152,6 +152,9 @@ machine() {
 }
 
 nothing_is_left() {
+    rm /var/lib/skep/snapshots/before-reset-*.snapshot
+    rm -f /var/lib/skep/snapshots/*.snapshot
+    rmdir /var/lib/skep/snapshots
     ! find /etc/skep /etc/systemd/system /var/lib/skep /var/lib/kubelet "$@" -mindepth 1 | grep .
 }
 
@@ -164,6 +167,7 @@ own_containerd() {
     [ "$(pidof skep-agent)" = "$(cat /run/skep-agent.pid)" ]
     dns_is_confined || { tail -n 30 /run/skep-dns.log && exit 1; }
     package_restarts_only_after_its_check
+    refused 'only server.*add --force' skep reset </dev/null
     skep reset --force
     nothing_is_left /opt/cni
 }
@@ -173,11 +177,12 @@ package_restarts_only_after_its_check() {
     cp /usr/local/bin/skep /usr/bin/skep
     printf '#!/bin/sh\nexec /usr/local/bin/skep-server "$@"\n' | install /dev/stdin /usr/bin/skep-server
     echo 'server-args: [--former-flag]' >/etc/skep/config.yaml.d/former.yaml
-    refused "former-flag.*keeps running.*skep_$(skep --version | cut -d ' ' -f 2)_" sh -c "$AFTER_INSTALLATION"
+    refused "former-flag.*Nothing was restarted.*skep_$(skep --version | cut -d ' ' -f 2)_" sh -c "$AFTER_INSTALLATION"
     [ ! -e /run/restarts ]
     rm /etc/skep/config.yaml.d/former.yaml
     sh -c "$AFTER_INSTALLATION" | grep 'has read all'
     grep skep-server /run/restarts
+    ls /var/lib/skep/snapshots/before-upgrade-*.snapshot
 }
 
 eventually() {

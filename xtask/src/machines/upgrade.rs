@@ -1,4 +1,5 @@
-//! A server and a node are upgraded by the steps of docs/upgrades.md, from the last release, while a pod has an open connection.
+//! A server and a node are upgraded by the steps of docs/upgrades.md, from the last release, while a pod has an open connection. The
+//! server's first attempt is refused.
 
 use std::{fs, thread};
 
@@ -21,6 +22,7 @@ use crate::released::LAST;
 const INSTALL: Check = check("install", "installing the released package", 240);
 const INIT: Check = check("init", "skep init", 360);
 const JOIN: Check = check("join", "skep join", 360);
+const REFUSED: Check = check("upgrade_refused", "a version that the check has refused does not start", 480);
 const SECRET: Check = check("secret", "a Secret", 60);
 const REMOTE_POD: Check = check("remote_pod", "the address of a pod on the other machine", 30);
 const STREAM_BEGIN: Check = check("stream_begin", "a connection to it", 60);
@@ -67,6 +69,7 @@ fn scenario(machines: &mut [Machine], package: &str) -> Result<()> {
     let output = run(server, &JOIN_COMMAND, &[])?;
     run(node, &JOIN, &join_arguments(&output)?)?;
     run(server, &NODES, &["machine1", "machine2"])?;
+    run(server, &REFUSED, &[])?;
     run(server, &SPREAD, &["2"])?;
     run(server, &SECRET, &[])?;
     let pod = run(server, &REMOTE_POD, &[])?;

@@ -145,6 +145,21 @@ struct Encryption {
     failure: Arc<Mutex<Option<String>>>,
 }
 
+/// Fails if the data of a server is encrypted, and the file with its keys is gone.
+///
+/// # Errors
+/// In that case.
+pub fn check_key_file(data_dir: &std::path::Path, format: DataFormat) -> Result<(), EncryptionError> {
+    let path = KeyFile::path(data_dir);
+    if format == DataFormat::Encrypted && matches!(path.try_exists(), Ok(false)) {
+        return Err(EncryptionError::Refused(format!(
+            "{} is missing, and the encrypted data cannot be read without it: restore it from the backup of the server",
+            path.display()
+        )));
+    }
+    Ok(())
+}
+
 impl Encryption {
     /// Opens the data keys, and makes those that are missing; with `renew`, new ones for all providers that encrypt new values. Waits up
     /// to `patience` for key management services.
@@ -162,14 +177,9 @@ impl Encryption {
                 (Some(file).filter(|_| settings.reload), groups)
             }
         };
+        check_key_file(&settings.data_dir, format)?;
         let key_file = match KeyFile::read(&settings.data_dir)? {
             Some(key_file) => key_file,
-            None if format == DataFormat::Encrypted => {
-                return Err(EncryptionError::Refused(format!(
-                    "{} is missing, and the encrypted data cannot be read without it: restore it from the backup of the server",
-                    KeyFile::path(&settings.data_dir).display()
-                )));
-            }
             None => KeyFile::empty(&settings.data_dir),
         };
         let start = tokio::time::Instant::now();

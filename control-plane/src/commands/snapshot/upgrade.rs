@@ -1,7 +1,8 @@
-//! The check before a new version replaces a running server: it rehearses a snapshot of that server.
+//! The check before a new version replaces a server: it rehearses a snapshot of that server.
 //!
-//! The files of a running store change while they are read, so a snapshot is the only consistent copy. The check only reads the data
-//! directory. If disk space or memory is short, the check fails rather than the server.
+//! The files of a running store change while they are read, so a snapshot is the only consistent copy. The files of a stopped one are
+//! copied, because opening a store writes to it. The check only reads the data directory. If disk space or memory is short, the check fails
+//! rather than the server.
 
 use super::rehearsal::{in_scratch, restore_and_read};
 use super::scratch::Scratch;
@@ -13,10 +14,10 @@ use skep_apiserver::servers::{self, Server};
 use skep_apiserver::snapshots;
 use skep_client::{Config, HttpClient, release};
 use skep_pki::Pki;
-use skep_store::DataFormat;
+use skep_store::{DataDir, DataFormat, StoreError};
 use std::fs::{self, File};
 use std::io::Write;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// Longest duration. The server or a key management service may not answer, and the package manager waits meanwhile.
@@ -24,22 +25,19 @@ const TIMEOUT: Duration = Duration::from_secs(600);
 /// Number of unreadable objects that an error names.
 const NAMED: usize = 3;
 
-/// Fails unless this version reads every object of the server that runs at `url` with these files, and can run beside
-/// all servers of its cluster.
+/// Fails unless this version reads every object of the server with these files. If that server runs, at `url`, this version must also be
+/// able to run beside all servers of its cluster.
 pub(crate) fn check_upgrade(url: &str, files: Settings) -> Result<()> {
     // If memory runs out nevertheless, the kernel ends this process first. Without `/proc`, only that protection is missing.
     let _ = fs::write("/proc/self/oom_score_adj", "1000");
-    DataFormat::of(&files.data_dir.join("store"))?;
+    let store = files.data_dir.join("store");
+    ensure!(DataFormat::of(&store)? != DataFormat::New, "{} has no data: mount its disk", store.display());
     let check = async |scratch: &Scratch| {
-        let file = scratch.snapshot();
-        let client = client(url, &files.data_dir)?;
-        // First, because a single server creates its peer CA for a snapshot.
-        let list = client.json(Method::GET, servers::PATH, "", None).await;
-        let mut list = list.with_context(|| no_snapshot(url))?;
-        check_versions(&serde_json::from_value::<Vec<Server>>(list["servers"].take())?)?;
-        let size = download(&client, url, scratch).await?;
-        check_memory(&fs::read_to_string("/proc/meminfo").unwrap_or_default(), size)?;
-        restore_and_read(&file, scratch.data_dir(), files.configuration).await
+        match DataDir::lock(&store) {
+            Err(StoreError::Locked { .. }) => of_running(url, &files.data_dir, scratch).await?,
+            locked => of_stopped(locked?, &files, scratch).await?,
+        }
+        restore_and_read(&scratch.snapshot(), scratch.data_dir(), files.configuration.clone()).await
     };
     let (_, findings) = in_scratch(0, async |scratch| {
         let checked = tokio::time::timeout(TIMEOUT, check(scratch)).await;
@@ -53,6 +51,55 @@ pub(crate) fn check_upgrade(url: &str, files: Settings) -> Result<()> {
         problems[..problems.len().min(NAMED)].join("; ").replace(char::is_control, "?")
     );
     println!("The new version has read all {} objects in a copy of the data.", findings.read);
+    Ok(())
+}
+
+async fn of_running(url: &str, data_dir: &Path, scratch: &Scratch) -> Result<()> {
+    let client = client(url, data_dir)?;
+    // First, because a single server creates its peer CA for a snapshot.
+    let list = client.json(Method::GET, servers::PATH, "", None).await;
+    let mut list = list.with_context(|| no_snapshot(url))?;
+    check_versions(&serde_json::from_value::<Vec<Server>>(list["servers"].take())?)?;
+    let size = download(&client, url, scratch).await?;
+    check_memory(&fs::read_to_string("/proc/meminfo").unwrap_or_default(), size)
+}
+
+/// Writes a snapshot of a copy of a stopped server's files, which `lock` keeps unchanged meanwhile.
+async fn of_stopped(lock: DataDir, files: &Settings, scratch: &Scratch) -> Result<()> {
+    let (from, copy) = (&files.data_dir, scratch.snapshot().with_file_name("stopped-server"));
+    crate::data_dir::check_keys(from, || "restore a snapshot".to_owned())?;
+    let mut names = Vec::new();
+    for (dir, levels) in [("pki", 0), ("store", 0), ("store/log", 0), ("store/checkpoint", 4)] {
+        list(from, dir.as_ref(), levels, &mut names)
+            .with_context(|| format!("cannot read {}/{dir}", from.display()))?;
+    }
+    // The room for a rehearsal is four times its size.
+    scratch.check_room(names.iter().map(|(_, size)| size).sum::<u64>() / 4)?;
+    for (name, _) in names {
+        fs::create_dir_all(copy.join(&name).parent().unwrap_or(&copy))?;
+        fs::copy(from.join(&name), copy.join(&name))
+            .with_context(|| format!("cannot copy {} to {}", from.join(&name).display(), copy.display()))?;
+    }
+    drop(lock);
+    let of_copy = Settings { data_dir: copy.clone(), ..files.clone() };
+    let saved = snapshots::save(&scratch.snapshot(), &of_copy).await.map_err(|error| {
+        anyhow::anyhow!(error.to_string().replace(&*copy.to_string_lossy(), &from.to_string_lossy()))
+    })?;
+    fs::remove_dir_all(copy)?;
+    scratch.check_room(saved.size)
+}
+
+/// Adds the files in a directory below `root` with their sizes, and those in this number of levels of folders.
+fn list(root: &Path, dir: &Path, levels: u8, found: &mut Vec<(PathBuf, u64)>) -> std::io::Result<()> {
+    for item in fs::read_dir(root.join(dir))? {
+        let name = dir.join(item?.file_name());
+        let metadata = root.join(&name).metadata()?;
+        if metadata.is_file() {
+            found.push((name, metadata.len()));
+        } else if metadata.is_dir() && levels > 0 {
+            list(root, &name, levels - 1, found)?;
+        }
+    }
     Ok(())
 }
 
@@ -72,7 +119,7 @@ fn check_versions(servers: &[Server]) -> Result<()> {
 }
 
 fn no_snapshot(url: &str) -> String {
-    format!("the server at {url} sends no snapshot, for which it has to run and have a quorum")
+    format!("the server at {url} sends no snapshot, for which it needs a quorum")
 }
 
 /// Writes a snapshot of the server into the directory, as long as there is room for its rehearsal. Returns its size.

@@ -7,6 +7,7 @@ pub mod cluster_settings;
 pub mod entries;
 pub mod forwarding;
 pub mod kubeconfigs;
+pub mod last_snapshot;
 pub mod machine_runtime;
 pub mod own_node;
 pub mod pod_network;

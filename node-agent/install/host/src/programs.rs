@@ -20,6 +20,12 @@ pub fn find(paths: &Paths, name: &str) -> Option<PathBuf> {
     beside.chain(directories(paths)).map(|dir| dir.join(name)).find(|file| file.is_file())
 }
 
+/// A program from before an upgrade, as long as the installed version has not passed its check.
+pub fn former(paths: &Paths, name: &str) -> Option<PathBuf> {
+    let dir = paths.former_programs().join("bin");
+    dir.join("skep").is_file().then(|| dir.join(name))
+}
+
 /// The message when [`find`] finds nothing.
 pub fn missing(name: &str) -> String {
     format!(
@@ -37,9 +43,14 @@ pub fn output(paths: &Paths, program: &str, arguments: &[&str]) -> Option<String
 
 /// Runs another program of Skep, and returns what it prints. If it fails, the error is its message.
 pub fn run(paths: &Paths, name: &str, arguments: &[&OsStr]) -> Result<Vec<u8>> {
-    let mut program = Command::new(find(paths, name).with_context(|| missing(name))?);
+    run_file(&find(paths, name).with_context(|| missing(name))?, arguments)
+}
+
+/// As [`run`], for the program in this file.
+pub fn run_file(file: &Path, arguments: &[&OsStr]) -> Result<Vec<u8>> {
+    let mut program = Command::new(file);
     program.args(arguments).env_remove("RUST_BACKTRACE").stdin(Stdio::null());
-    let output = program.output().with_context(|| format!("cannot run {name}"))?;
+    let output = program.output().with_context(|| format!("cannot run {}", file.display()))?;
     if !output.status.success() {
         let message = String::from_utf8_lossy(&output.stderr);
         bail!("{}", message.trim_start_matches("Error: ").split_whitespace().collect::<Vec<_>>().join(" "));

@@ -40,6 +40,8 @@ pub enum Program {
 /// Replaces this process by the program; returns only when that fails. `restrict_files` gives the files of a machine the modes that the
 /// level of hardening `cis` requires.
 pub fn run(paths: &Paths, program: Program, restrict_files: fn(&Paths, Role) -> Result<()>) -> Result<()> {
+    // First, because this version may be unable to read the settings.
+    upgrade::run_former(paths)?;
     let mut record = Record::existing(paths)?;
     let settings = record.settings(paths)?;
     let cluster = record.cluster(&settings)?;

@@ -93,6 +93,12 @@ impl Paths {
         self.at("/var/lib/skep/store")
     }
 
+    /// The programs from before an upgrade, in `bin` and `lib/skep`. The packages put them here, and the check of the upgrade removes them.
+    #[must_use]
+    pub fn former_programs(&self) -> PathBuf {
+        self.at("/usr/lib/skep/former")
+    }
+
     /// What a server needs to join a cluster. It removes the file as soon as it has the cluster's data.
     #[must_use]
     pub fn joining(&self) -> PathBuf {

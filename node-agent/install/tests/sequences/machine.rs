@@ -116,6 +116,11 @@ impl Machine {
         fs::write(file, content).unwrap();
     }
 
+    /// Whether the cluster of its server has, or had, several.
+    pub(super) fn has_had_others(&self) -> bool {
+        fs::read_to_string(self.at("/var/lib/skep/store/format")).unwrap() == "skep-store 3\n"
+    }
+
     /// The log of all its servers so far.
     pub(super) fn log(&self) -> String {
         fs::read_to_string(self.at("/log")).unwrap_or_default()

@@ -1,5 +1,6 @@
 //! Seeded sequences of an operator's steps, with the real `skep` and `skep-server`, and rclone as the S3 server. After each step, the
-//! newest backup of each server restores, every volume has its files, and each cluster has its writes and its gateway.
+//! newest backup of each server restores, the snapshots from before upgrades and removals are still there, every volume has its files, and
+//! each cluster has its writes and its gateway.
 //!
 //! A seed fixes the steps, but not the winner of an election or the exact point of an interruption.
 //!

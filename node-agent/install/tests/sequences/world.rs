@@ -5,7 +5,7 @@ use super::machine::{Machine, eventually};
 use serde_json::Value;
 use skep_object::json::{list, text};
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 const GATEWAY: &str = "/apis/apps/v1/namespaces/kube-system/daemonsets/skep-gateway";
 
@@ -54,13 +54,23 @@ pub(super) struct World<'a> {
     pub(super) clusters: Vec<Cluster>,
     /// In the order of their age.
     pub(super) completed: Vec<Backup>,
+    /// The files of the snapshots that nothing may remove, with their bytes.
+    kept: Vec<(PathBuf, Vec<u8>)>,
     /// The files in volumes, with their content.
     pub(super) volumes: Vec<(PathBuf, String)>,
 }
 
 impl<'a> World<'a> {
     pub(super) fn new(machines: &'a [Machine], backups: Backups) -> Self {
-        World { machines, backups, servers: vec![], clusters: vec![], completed: vec![], volumes: vec![] }
+        World {
+            machines,
+            backups,
+            servers: vec![],
+            clusters: vec![],
+            completed: vec![],
+            kept: vec![],
+            volumes: vec![],
+        }
     }
 
     pub(super) fn machine(&self, server: Server) -> &'a Machine {
@@ -95,9 +105,31 @@ impl<'a> World<'a> {
 
     /// The name of a snapshot on a server's machine that is not recorded yet.
     pub(super) fn new_snapshot(&self, server: Server) -> Option<String> {
-        let names = snapshots(&self.machine(server).at(server.site.snapshot_dir()));
+        let dir = self.machine(server).at(server.site.snapshot_dir());
+        let mut names = snapshots(&dir);
+        names.retain(|name| !self.is_kept(&dir.join(name)));
         let own = || self.completed.iter().filter(|backup| backup.server.machine == server.machine);
         names.into_iter().rfind(|name| own().all(|backup| backup.name != *name))
+    }
+
+    fn is_kept(&self, file: &Path) -> bool {
+        self.kept.iter().any(|(kept, _)| kept == file)
+    }
+
+    /// Checks that a machine has new snapshots whose names begin with `start`, and that they restore. They have to stay from now on.
+    pub(super) fn expect_kept(&mut self, machine: usize, start: &str, writes: &Writes) {
+        let dirs = [Site::East, Site::West].map(|site| self.machines[machine].at(site.snapshot_dir()));
+        let of = |dir: &PathBuf| {
+            Vec::from_iter(
+                snapshots(dir).iter().filter(|name| name.starts_with(start)).map(|name| dir.join(name)),
+            )
+        };
+        let new = Vec::from_iter(dirs.iter().flat_map(of).filter(|file| !self.is_kept(file)));
+        assert!(!new.is_empty(), "machine {machine} has no new snapshot {start}");
+        for file in new {
+            assert_eq!(&self.backups.restore(Site::East, &file, None), writes, "in {}", file.display());
+            self.kept.push((file.clone(), fs::read(file).unwrap()));
+        }
     }
 
     /// Records a snapshot in place of the server's former one.
@@ -146,6 +178,9 @@ impl<'a> World<'a> {
             assert_eq!(self.backups.restore(site, &uploaded, Some(&url)), backup.writes, "in {url}");
             assert_eq!(self.backups.restore(site, &local, None), backup.writes, "in {}", backup.file);
         }
+        for (file, bytes) in &self.kept {
+            assert!(fs::read(file).is_ok_and(|now| now == *bytes), "{} is lost", file.display());
+        }
         for (file, content) in &self.volumes {
             assert_eq!(
                 fs::read_to_string(file).ok().as_ref(),
@@ -156,7 +191,7 @@ impl<'a> World<'a> {
         }
     }
 
-    fn check_server(&mut self, server: Server) {
+    pub(super) fn check_server(&mut self, server: Server) {
         let (machine, number) = (self.machine(server), server.machine);
         let cluster = &mut self.clusters[server.cluster];
         assert_eq!(backups::writes(machine), cluster.writes, "the Secrets on machine {number}");

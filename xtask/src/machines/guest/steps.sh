@@ -236,9 +236,27 @@ step_upgrade() {
     dpkg --install "$PACKAGE"
     [ "$(containers)" = "$before" ] || fail "an upgrade touched containers: processes $before became $(containers)"
     await 300 "the new agent" curl --silent --show-error --fail --max-time 5 http://127.0.0.1:10248/healthz
+    [ ! -e /usr/lib/skep/former ] || fail "the former programs are left"
     [ -e $KUBECONFIG ] || return 0
+    ls /var/lib/skep/snapshots/before-upgrade-*.snapshot
     await_server 180
     kubectl wait --for=condition=Ready node --all --timeout=180s
+}
+
+# The check of the new package has no room. The programs of the release start again, as after a crash.
+step_upgrade_refused() {
+    local version unit
+    version=$(skep --version | cut -d ' ' -f 2)
+    mount -t tmpfs -o size=1m tmpfs /var/tmp
+    ! dpkg --install "$PACKAGE" || fail "the check has passed without room"
+    umount /var/tmp
+    systemctl restart "${UNITS[@]}"
+    await_server 180
+    await 300 "the agent" curl --silent --show-error --fail --max-time 5 http://127.0.0.1:10248/healthz
+    for unit in skep-server skep-dns skep-agent; do
+        same "the version of $unit" "$unit $version" "/proc/$(systemctl show --value --property=MainPID $unit)/exe" --version
+    done
+    [[ $(skep status 2>&1) == *'skep check --upgrade'* ]] || fail "skep status does not report the refused upgrade"
 }
 
 step_secret() { kubectl create secret generic kept --from-literal=note=before; }
@@ -433,12 +451,19 @@ step_restore() {
 
 # step_reset [PATHS]: a regular expression for further files that may stay.
 step_reset() {
-    skep reset
+    # The data of an only server has one of these formats.
+    if grep -qsx 'skep-store [12]' /var/lib/skep/store/format; then
+        ! skep reset </dev/null || fail "the only server was removed without a question"
+        skep reset --force
+        ls /var/lib/skep/snapshots/before-reset-*.snapshot
+    else
+        skep reset
+    fi
     leftovers >/test/leftovers
     # The package stays, and what people have written.
     dpkg --listfiles skep | sed 's/^/file /' >/test/package
     ! grep -vxFf /test/package /test/leftovers |
-        grep -vE "^file (/etc/skep/config.yaml.d(/mirror.yaml)?|/var/lib/skep(/images(/image.tar)?)?${1:+|$1})\$" ||
+        grep -vE "^file (/etc/skep/config.yaml.d(/mirror.yaml)?|/var/lib/skep(/images(/image.tar)?|/snapshots(/.*[.]snapshot)?)?${1:+|$1})\$" ||
         fail "is left behind by skep reset"
 }
 
@@ -446,7 +471,8 @@ step_purge() {
     apt-get -qq purge --yes skep
     # What people have written stays.
     rm /etc/skep/config.yaml.d/mirror.yaml /var/lib/skep/images/image.tar || fail "the purge has deleted the user's files"
-    rmdir /etc/skep/config.yaml.d /etc/skep /var/lib/skep/images /var/lib/skep || true
+    rm -f /var/lib/skep/snapshots/*.snapshot
+    rmdir /etc/skep/config.yaml.d /etc/skep /var/lib/skep/images /var/lib/skep/snapshots /var/lib/skep || true
     ! getent passwd skep-dns || fail "is left behind by the package"
     leftovers >/test/leftovers
     [ ! -s /test/leftovers ] || fail "The package leaves behind:"$'\n'"$(cat /test/leftovers)"

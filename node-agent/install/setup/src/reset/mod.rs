@@ -1,9 +1,10 @@
 //! `skep reset`: removes what Skep created on this machine and nothing else. It needs no part of the cluster to work, because
-//! any part may be broken. First it ends processes, then it unmounts volumes, and last it deletes files, so that it never deletes
-//! the content of a volume.
+//! any part may be broken. First it stops the server and writes a last snapshot. Then it ends processes, unmounts volumes, and last
+//! deletes files, so that it never deletes the content of a volume.
 
 mod kept;
 mod kernel;
+mod last_copy;
 mod leaving;
 mod mounts;
 mod processes;
@@ -11,8 +12,9 @@ mod trees;
 mod volumes;
 
 use crate::system_files;
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use kept::Entries;
+use last_copy::LastCopy;
 use leaving::Rest;
 use skep_host::machine_runtime::{self, MachineRuntime};
 use skep_host::record::{Record, Role};
@@ -60,10 +62,13 @@ pub struct Options {
     /// Also remove the data of local volumes, which is kept otherwise
     #[arg(long, conflicts_with = "keep_data")]
     purge_volumes: bool,
-    /// Remove this machine's server even if the other servers lose their quorum, and do not ask before removing the cluster's data.
-    /// If standard input is not a terminal, the command never asks
+    /// Do not ask before removing the cluster's only server or the data of volumes; without a terminal, the command refuses that otherwise.
+    /// Also remove this machine's server if the other servers lose their quorum
     #[arg(short, long, visible_alias = "yes", short_alias = 'y')]
     force: bool,
+    /// Write the last snapshot for a purge of the package, which comes when no program is left
+    #[arg(long, hide = true, requires = "keep_data")]
+    before_purge: bool,
 }
 
 /// What could not be removed.
@@ -92,6 +97,9 @@ pub fn reset(paths: &Paths, options: Options) -> Result<()> {
     // A damaged record must not prevent the reset.
     let record = Record::read(paths).ok().flatten();
     let has_left = std::fs::read(&unfinished).is_ok_and(|text| !text.is_empty());
+    if options.purge_volumes && !options.force {
+        confirm("the data of all local volumes on this machine, of which snapshots have no copy")?;
+    }
     let rest = match &record {
         Some(record) if record.role == Role::Server && !options.keep_data && !has_left => {
             leaving::leave(paths, record, options.force)?
@@ -101,8 +109,8 @@ pub fn reset(paths: &Paths, options: Options) -> Result<()> {
         None => rest_without_record(paths),
     };
     let ends_cluster = matches!(rest, Rest::Nothing) && !options.keep_data && !has_left;
-    if ends_cluster && !options.force && std::io::stdin().is_terminal() && !confirmed()? {
-        bail!("nothing was removed");
+    if ends_cluster && !options.force {
+        confirm("the only server, and with it the whole cluster")?;
     }
     if was_node && !options.keep_data {
         // A full disk must not prevent the reset.
@@ -114,7 +122,7 @@ pub fn reset(paths: &Paths, options: Options) -> Result<()> {
     let (backups, flags) = (kept::backups(paths), kept::flags_for_restore(paths));
     // A container runtime watches this directory, and would not notice a new one in its place.
     let watched = machine_runtime::runs_any(paths).then_some("/etc/cni/net.d");
-    let leftovers = remove(paths, options, was_node, &local_volumes);
+    let leftovers = remove(paths, options, was_node, has_left, &local_volumes);
     if leftovers.0.is_empty() {
         let _ = std::fs::remove_file(&unfinished);
     }
@@ -151,12 +159,23 @@ fn rest_without_record(paths: &Paths) -> Rest {
     if paths.store().exists() { Rest::Nothing } else { Rest::Servers(None) }
 }
 
-/// Ends processes, unmounts volumes and deletes files, in this order.
-fn remove(paths: &Paths, options: Options, was_node: bool, local_volumes: &[PathBuf]) -> Leftovers {
+/// Ends processes, unmounts volumes and deletes files, in this order. `is_repeated` says that an earlier reset has begun that.
+fn remove(
+    paths: &Paths,
+    options: Options,
+    was_node: bool,
+    is_repeated: bool,
+    local_volumes: &[PathBuf],
+) -> Leftovers {
     let mut leftovers = Leftovers::default();
     eprintln!("Stopping programs and pods");
     units::withdraw_routes();
     leftovers.ok(units::stop(units::ALL));
+    // Before the pods end, because one of them may be the key management service.
+    let last_copy = (!options.keep_data).then(|| LastCopy::write(paths, is_repeated));
+    if options.before_purge {
+        last_copy::write_for_purge(paths);
+    }
     if let Some(Some(runtime)) = leftovers.ok(MachineRuntime::recorded(paths))
         && leftovers.ok(runtime.remove_pods(paths)).is_none()
     {
@@ -179,8 +198,11 @@ fn remove(paths: &Paths, options: Options, was_node: bool, local_volumes: &[Path
     eprintln!("Removing network and files");
     kernel::remove(paths, was_node, &mut leftovers);
     leftovers.ok(forwarding::restore(paths));
-    if !options.keep_data {
+    if let Some(last_copy) = last_copy {
         kept::move_snapshots_out(paths);
+        if leftovers.ok(last_copy.release_data(paths)).is_none() {
+            return leftovers;
+        }
     }
     for path in files(paths, options.keep_data, was_node) {
         trees::remove(paths, &path, &mut leftovers);
@@ -216,12 +238,18 @@ fn print_kept(mut files: Vec<PathBuf>, local_volumes: &[PathBuf], flags: &[Strin
     }
 }
 
-fn confirmed() -> Result<bool> {
-    eprint!("This removes the whole cluster with all its data. Type yes to continue: ");
+/// Fails unless somebody at a terminal agrees to the removal of `what`.
+fn confirm(what: &str) -> Result<()> {
+    ensure!(
+        std::io::stdin().is_terminal(),
+        "this would remove {what}, and there is no terminal to ask. Nothing was removed: add --force if you mean it"
+    );
+    eprint!("{}Type yes to continue: ", terminal::wrap(&format!("This removes {what}."), "", ""));
     std::io::stderr().flush()?;
     let mut answer = String::new();
     std::io::stdin().read_line(&mut answer)?;
-    Ok(matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"))
+    ensure!(matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"), "nothing was removed");
+    Ok(())
 }
 
 /// The files that Skep created, without local volumes and backups.
@@ -251,6 +279,7 @@ fn files(paths: &Paths, keep_data: bool, was_node: bool) -> Vec<PathBuf> {
         if was_node {
             files.extend(links_to_logs(&paths.at("/var/log/containers")));
         }
+        files.push(paths.former_programs());
         let own = Entries::read(paths, was_node).own;
         files.extend(own.into_iter().filter(|path| *path != paths.reset_unfinished()));
         // Last, because a reset that is repeated after an interruption reads from it what to keep.

@@ -276,19 +276,65 @@ fn purge_of_the_package_deletes_only_own_files() {
     let mounted = machine.write("/var/lib/kubelet/plugins/disk/precious");
     let mount = format!("36 35 98:0 / {} rw\n", mounts::real(mounted.parent().unwrap()).display());
     fs::write(machine.0.join("proc/self/mountinfo"), mount).unwrap();
+    deletes_only_own_files(&machine, || {
+        let snapshot = machine.paths().at("/var/lib/skep/snapshots/a.snapshot");
+        let _ = fs::write(machine.paths().store().join("last-snapshot"), snapshot.to_str().unwrap());
+        let text = purge(&machine);
+        assert!(
+            text.contains("skep/snapshots") && mounted.exists() && set_aside(&machine).is_empty(),
+            "{text}"
+        );
+    });
+}
+
+/// Runs the script of the package, and returns its messages.
+fn purge(machine: &Machine) -> String {
     let script = include_str!("../../../packaging/deb/postrm")
         .replace("@OWN_FILES@", include_str!("../../../packaging/own-files"));
     // The script sees only the files of this test, and no user.
-    let script = ["/etc/", "/proc/", "/run/", "/var/"]
+    let script = ["/etc/", "/proc/", "/run/", "/usr/", "/var/"]
         .iter()
         .fold(script.replace("getent ", "false "), |script, dir| script.replace(dir, &format!("@ROOT@{dir}")))
         .replace("@ROOT@", machine.0.to_str().unwrap());
-    deletes_only_own_files(&machine, || {
-        let output =
-            std::process::Command::new("sh").args(["-c", &script, "postrm", "purge"]).output().unwrap();
-        let text = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success() && text.contains("skep/snapshots") && mounted.exists(), "{text}");
-    });
+    let output = std::process::Command::new("sh").args(["-c", &script, "postrm", "purge"]).output().unwrap();
+    let text = String::from_utf8(output.stderr).unwrap();
+    assert!(output.status.success(), "{text}");
+    text
+}
+
+/// The contents of the files in the directories that were kept in place of a snapshot.
+fn set_aside(machine: &Machine) -> Vec<String> {
+    let dirs =
+        entries::paths(&machine.paths().data()).filter(|dir| dir.to_string_lossy().contains(".before-"));
+    let mut all = Vec::from_iter(
+        dirs.flat_map(|dir| Vec::from_iter(entries::paths(&dir))).flat_map(fs::read_to_string),
+    );
+    all.sort();
+    all
+}
+
+#[test]
+fn the_files_of_a_server_stay_if_there_is_no_snapshot_of_them() {
+    let reset = |machine: &Machine| {
+        LastCopy::write(&machine.paths(), false).release_data(&machine.paths()).unwrap();
+        remove_files(&machine.paths());
+    };
+    let after_deleted_snapshot = |machine: &Machine| {
+        machine.write("/var/lib/skep/node.json");
+        fs::write(machine.paths().store().join("last-snapshot"), machine.0.join("gone").to_str().unwrap())
+            .unwrap();
+        purge(machine);
+    };
+    let removals: [&dyn Fn(&Machine); 3] = [&reset, &|machine| drop(purge(machine)), &after_deleted_snapshot];
+    for (remove, store) in removals.iter().flat_map(|remove| [(remove, "format"), (remove, "log")]) {
+        let machine = Machine::new("damaged");
+        fs::write(machine.0.join("proc/self/mountinfo"), "").unwrap();
+        let files = ["/var/lib/skep/pki/ca.key".to_owned(), format!("/var/lib/skep/store/{store}")];
+        files.iter().for_each(|file| drop(machine.write(file)));
+        remove(&machine);
+        assert!(!machine.paths().store().exists(), "`skep init` would take it for the data of a server");
+        assert!(set_aside(&machine).ends_with(&files), "{:?}", set_aside(&machine));
+    }
 }
 
 #[test]

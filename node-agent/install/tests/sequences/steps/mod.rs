@@ -1,5 +1,7 @@
 //! The steps of an operator.
 
+mod safeguards;
+
 use super::backups::{SECRETS, Site, Writes};
 use super::machine::{Completed, Machine, eventually};
 use super::world::{Server, World};
@@ -11,6 +13,9 @@ use std::fs;
 use std::thread::sleep;
 use std::time::Duration;
 
+/// The flags that `skep init` or `skep join` has saved.
+const FLAGS: &str = "/etc/skep/config.yaml.d/50-flags.yaml";
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Action {
     Write,
@@ -21,6 +26,11 @@ enum Action {
     FailOver,
     Reset,
     Prune,
+    Purge,
+    Upgrade,
+    LoseKeys,
+    CloneServer,
+    TryDefaults,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,28 +66,42 @@ impl<'a> Operator<'a> {
 
     /// Draws one of the possible steps, takes it, and checks the result.
     pub(super) fn step(&mut self) {
-        use Action::{FailOver, Join, Prune, Rehearse, Reset, Restore, Snapshot, Write};
+        use Action::{
+            CloneServer, FailOver, Join, LoseKeys, Prune, Purge, Rehearse, Reset, Restore, Snapshot,
+            TryDefaults, Upgrade, Write,
+        };
         let servers = &self.world.servers;
         let is_free = |number: &usize| servers.iter().all(|server| server.machine != *number);
         let free = Vec::from_iter((0..self.world.machines.len()).filter(is_free));
         let (server, free) = (self.random.choose(servers).copied(), self.random.choose(&free).copied());
-        let mut actions = Vec::from_iter(free.map(|_| Restore));
+        let mut actions = Vec::from_iter(free.iter().flat_map(|_| [Restore, Restore, TryDefaults]));
         if let Some(server) = server {
-            actions.extend([Write, Write, Snapshot, Rehearse, Reset, Prune]);
-            actions.extend(free.iter().flat_map(|_| [Join; 2]));
+            actions.extend([Write, Write, Snapshot, Rehearse, Reset, Reset, Prune, Upgrade, LoseKeys]);
+            actions.extend((self.world.members(server).len() == 1).then_some(Purge));
+            actions
+                .extend(free.filter(|_| !self.world.machine(server).has_had_others()).map(|_| CloneServer));
+            actions.extend(free.iter().flat_map(|_| [Join; 3]));
             actions.extend(vec![FailOver; (self.world.members(server).len() - 1) * 5]);
         }
         let action = self.random.pick(&actions);
         self.manner =
             self.random.pick(&[Manner::Plain, Manner::Repeated, Manner::Interrupted, Manner::WrongSettings]);
-        let number =
-            if matches!(action, Restore | Join) { free } else { server.map(|server| server.machine) };
+        let number = if matches!(action, Restore | Join | CloneServer | TryDefaults) {
+            free
+        } else {
+            server.map(|server| server.machine)
+        };
         let number = number.unwrap();
         self.story.push(format!("{action:?} ({:?}) on machine {number}", self.manner));
         match action {
             Restore => self.restore(number),
             Join => self.join(number, server.unwrap()),
             Reset => self.reset(server.unwrap()),
+            Purge => self.purge(server.unwrap()),
+            Upgrade => self.upgrade(server.unwrap()),
+            LoseKeys => self.lose_keys(server.unwrap()),
+            CloneServer => self.clone_server(number, server.unwrap()),
+            TryDefaults => self.try_defaults(number),
             Rehearse => self.rehearse(server.unwrap()),
             FailOver => self.fail_over(server.unwrap()),
             Write => self.by_server(server.unwrap(), Self::write),
@@ -244,20 +268,10 @@ impl<'a> Operator<'a> {
         self.world.servers.push(Server { since, machine: number, cluster: server.cluster, site });
     }
 
-    fn reset(&mut self, server: Server) {
-        let machine = self.world.machine(server);
-        self.install(machine, server.site);
-        self.attempt(machine, "skep reset", &[1, 2], 8);
-        // The other servers may just be electing a leader.
-        eventually(|| machine.run("skep reset").result());
-        assert!(!machine.at("/var/lib/skep/store").exists(), "the reset has left the store");
-        self.world.servers.retain(|one| one.since != server.since);
-    }
-
     /// Of three servers, the leader stops until another one leads. Of two, `server` goes on alone.
     fn fail_over(&mut self, mut server: Server) {
         if self.manner == Manner::WrongSettings {
-            let _ = fs::remove_file(self.world.machine(server).at("/etc/skep/config.yaml.d/50-flags.yaml"));
+            let _ = fs::remove_file(self.world.machine(server).at(FLAGS));
             server = self.restart_with_wrong_settings(server);
         }
         let members = self.world.members(server);
@@ -292,6 +306,7 @@ impl<'a> Operator<'a> {
         self.world.machine(lost).run("skep reset --force").succeeded();
         self.world.servers.retain(|one| one.cluster != server.cluster);
         let writes = self.world.clusters[server.cluster].writes.clone();
+        self.world.expect_kept(lost.machine, "before-reset-", &writes);
         self.world.add_cluster(self.story.len(), server.machine, server.site, writes);
     }
 
