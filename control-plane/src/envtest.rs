@@ -102,6 +102,7 @@ fn translated(mut flags: Flags, data_dir: Option<String>, controllers: &str) -> 
         ("scheduler", "false".to_owned()),
         ("local-volumes", "false".to_owned()),
         ("cluster-dns", String::new()),
+        ("snapshot-interval", "0".to_owned()),
     ] {
         // Without these files, the server makes a certificate, as kube-apiserver does.
         if !name.starts_with("tls-") || std::path::Path::new(&value).exists() {

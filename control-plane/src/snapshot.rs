@@ -3,7 +3,7 @@
 use crate::data_dir::has_had_others;
 use crate::health::Health;
 use anyhow::anyhow;
-use clap::{ArgGroup, Args};
+use clap::Args;
 use jiff::Timestamp;
 use skep_apiserver::ApiServer;
 use skep_apiserver::encryption::{EncryptionError, Settings};
@@ -23,15 +23,14 @@ const READY_CHECK: Duration = Duration::from_millis(100);
 
 /// Flags for regular snapshots.
 #[derive(Args, Debug, Clone)]
-#[command(group = ArgGroup::new("snapshot_place").args(["snapshot_dir", "snapshot_url"]).multiple(true))]
 pub(crate) struct SnapshotFlags {
-    #[arg(long, requires = "snapshot_interval")]
+    #[arg(long)]
     snapshot_dir: Option<PathBuf>,
-    #[arg(long, requires = "snapshot_place", value_parser = interval)]
-    snapshot_interval: Option<Duration>,
+    #[arg(long, value_parser = interval)]
+    snapshot_interval: Duration,
     #[arg(long)]
     snapshot_retention: usize,
-    #[arg(long, requires_all = ["snapshot_interval", "snapshot_key_file"])]
+    #[arg(long, requires = "snapshot_key_file")]
     snapshot_url: Option<Location>,
     #[command(flatten)]
     access: AccessFlags,
@@ -68,9 +67,13 @@ impl From<AccessFlags> for Access {
     }
 }
 
-/// The regular snapshots of this server, and their copies in S3.
+/// The regular snapshots of this server, their copies in S3, and the copies of deleted namespaces.
 #[derive(Clone)]
 pub(crate) struct Snapshots {
+    store: Store,
+    settings: Settings,
+    /// The directory that the user has chosen, which may be on another machine.
+    chosen_dir: Option<PathBuf>,
     schedule: Arc<SnapshotSchedule>,
     uploads: Option<Arc<Uploads>>,
 }
@@ -79,7 +82,9 @@ impl Snapshots {
     /// Starts to make them once the cluster has its initial objects, and includes their metrics in those of `server`.
     pub(crate) fn start(self, server: &ApiServer, health: Health) -> Vec<JoinHandle<()>> {
         self.schedule.attach(server);
-        let mut tasks = Vec::new();
+        let mut tasks = vec![tokio::spawn(snapshots::deleted::run(self.store, self.settings))];
+        let destination =
+            self.uploads.as_ref().map(|uploads| uploads.folder().to_string()).unwrap_or_default();
         if let Some(uploads) = self.uploads {
             tasks.push(tokio::spawn(uploads.clone().run(self.schedule.latest())));
             server.metrics().include(move |out| uploads.expose(out));
@@ -88,7 +93,7 @@ impl Snapshots {
             while !health.is_bootstrapped() {
                 tokio::time::sleep(READY_CHECK).await;
             }
-            self.schedule.run().await;
+            self.schedule.run(destination).await;
         }));
         tasks
     }
@@ -97,9 +102,10 @@ impl Snapshots {
         let shown = |time: Option<Timestamp>| {
             time.map_or("none yet".to_owned(), |time| time.strftime("%Y-%m-%d %H:%M UTC").to_string())
         };
-        match &self.uploads {
-            Some(uploads) => format!("{}, in {}", shown(uploads.newest()), uploads.folder()),
-            None => format!("{}, on this machine", shown(self.schedule.newest())),
+        match (&self.uploads, &self.chosen_dir) {
+            (Some(uploads), _) => format!("{}, in {}", shown(uploads.newest()), uploads.folder()),
+            (None, Some(dir)) => format!("{}, only in {}", shown(self.schedule.newest()), dir.display()),
+            (None, None) => format!("{}; no copy leaves this machine", shown(self.schedule.newest())),
         }
     }
 
@@ -111,21 +117,34 @@ impl Snapshots {
 
 fn interval(text: &str) -> Result<Duration, String> {
     let interval = parse_duration(text)?;
-    if interval < Duration::from_secs(60) { Err("expected at least 1m".to_owned()) } else { Ok(interval) }
+    let is_valid = interval.is_zero() || interval >= Duration::from_secs(60);
+    if is_valid { Ok(interval) } else { Err("expected at least 1m, or 0 for no snapshots".to_owned()) }
+}
+
+/// The directory of the regular snapshots, given the flag.
+pub(crate) fn directory(chosen: Option<&Path>, data_dir: &Path) -> PathBuf {
+    chosen.map_or_else(|| data_dir.join("snapshots"), Path::to_owned)
 }
 
 impl SnapshotFlags {
     fn dir(&self, data_dir: &Path) -> PathBuf {
-        self.snapshot_dir.clone().unwrap_or_else(|| data_dir.join("snapshots"))
+        directory(self.snapshot_dir.as_deref(), data_dir)
     }
 
-    /// The regular snapshots, if the flags ask for them.
+    /// The regular snapshots, unless the flags turn them off.
     pub(crate) fn snapshots(&self, store: &Store, settings: Settings) -> Option<Snapshots> {
-        let (dir, interval) = (self.dir(&settings.data_dir), self.snapshot_interval?);
-        let kept = if self.snapshot_dir.is_some() { self.snapshot_retention } else { KEPT_FOR_UPLOADS };
-        let uploads = |url| Uploads::new(url, self.access.clone().into(), self.snapshot_retention);
-        let schedule = SnapshotSchedule::new(store.clone(), settings, dir, interval, kept);
-        Some(Snapshots { schedule, uploads: self.snapshot_url.clone().map(uploads) })
+        if self.snapshot_interval.is_zero() {
+            return None;
+        }
+        let (dir, chosen_dir) = (self.dir(&settings.data_dir), self.snapshot_dir.clone());
+        let is_for_uploads = chosen_dir.is_none() && self.snapshot_url.is_some();
+        let kept = if is_for_uploads { KEPT_FOR_UPLOADS } else { self.snapshot_retention };
+        let schedule =
+            SnapshotSchedule::new(store.clone(), settings.clone(), dir, self.snapshot_interval, kept);
+        let uploads =
+            |url| Uploads::new(url, self.access.clone().into(), self.snapshot_retention, schedule.ledger());
+        let uploads = self.snapshot_url.clone().map(uploads);
+        Some(Snapshots { store: store.clone(), settings, chosen_dir, schedule, uploads })
     }
 
     /// Names in the error of damaged data what is better than an old copy of it: the other servers, and the newest snapshot.
@@ -179,12 +198,11 @@ mod tests {
     }
 
     #[test]
-    fn regular_snapshots_need_a_directory_and_an_interval() {
-        let flags = parse(&["--snapshot-dir=/backup", "--snapshot-interval=1h30m"]).unwrap();
-        assert_eq!((flags.snapshot_interval, flags.snapshot_retention), (Some(Duration::from_secs(5400)), 7));
-        assert!(parse(&[]).unwrap().snapshot_dir.is_none());
-        assert!(parse(&["--snapshot-dir=/backup"]).unwrap_err().contains("--snapshot-interval"));
-        assert!(parse(&["--snapshot-interval=1h"]).unwrap_err().contains("--snapshot-dir"));
+    fn regular_snapshots_need_no_flag() {
+        let flags = parse(&[]).unwrap();
+        assert_eq!((flags.snapshot_interval, flags.snapshot_retention), (Duration::from_secs(12 * 3600), 7));
+        assert_eq!(flags.dir(Path::new("/data")), Path::new("/data/snapshots"));
+        assert!(parse(&["--snapshot-interval=0"]).unwrap().snapshot_interval.is_zero());
         let unencrypted = parse(&["--snapshot-url=s3://a/b", "--snapshot-interval=1h"]).unwrap_err();
         assert!(unencrypted.contains("--snapshot-key-file"), "{unencrypted}");
         assert!(
@@ -205,7 +223,7 @@ mod tests {
         let damage = || StoreError::Corrupt { path: "/data/store".into(), offset: 0, what: "torn".into() };
         assert!(!advise(damage()).contains("snapshot restore"), "there is none");
         for day in ["19", "20"] {
-            std::fs::write(dir.path().join(format!("a-2026-12-{day}T01-02-03Z.snapshot")), "").unwrap();
+            std::fs::write(dir.path().join(format!("skep-a-2026-12-{day}T01-02-03Z.snapshot")), "").unwrap();
         }
         let text = advise(damage());
         assert!(

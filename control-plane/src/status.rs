@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 pub(crate) const PATH: &str = "/skep/v1/status";
 
-/// Answers with summaries of `snapshots` and `manifests`, which are null if there are none, and with a list of `problems`.
+/// Answers with summaries of `snapshots` and of `manifests`, which is null if there are none, and with a list of `problems`.
 pub(crate) struct StatusHandler {
     pub(crate) caches: Arc<Caches>,
     pub(crate) snapshots: Option<Snapshots>,
@@ -47,7 +47,10 @@ impl Handler for StatusHandler {
         drop(request);
         let (manifests, mut problems) = self.manifests().await?;
         problems.extend(self.snapshots.iter().flat_map(Snapshots::problems));
-        let snapshots = self.snapshots.as_ref().map(Snapshots::summary);
+        let snapshots = self
+            .snapshots
+            .as_ref()
+            .map_or("none, since snapshot-interval is 0".to_owned(), Snapshots::summary);
         let body = json!({"snapshots": snapshots, "manifests": manifests, "problems": problems}).to_string();
         Response::builder()
             .header(CONTENT_TYPE, "application/json")

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)] // helpers of tests
 
+mod bring_back;
 mod controllers;
 mod envtest;
 mod newer_kinds;

@@ -4,6 +4,7 @@ mod alone;
 mod api;
 mod beside_kubelet;
 mod bgp;
+mod bring_back;
 mod calls;
 mod cloud;
 mod csi;

@@ -80,7 +80,10 @@ impl LocalServer {
     }
 
     /// The keys that the server has now, and a client that may do everything.
-    pub(crate) fn connect(&self) -> Result<(Pki, HttpClient), Status> {
+    ///
+    /// # Errors
+    /// If the keys cannot be read.
+    pub fn connect(&self) -> Result<(Pki, HttpClient), Status> {
         let pki = Pki::open(&self.data_dir.join("pki")).map_err(Status::internal)?;
         let identity = pki.superuser(Timestamp::now()).map_err(Status::internal)?;
         let config = Config::new(self.url.as_str(), pki.ca_pem(), identity.into());

@@ -3,7 +3,7 @@
 use crate::access::{Access, Location};
 use crate::s3::Bucket;
 use crate::sealed;
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use jiff::Timestamp;
 use skep_apiserver::snapshots::{self, Name};
 use std::collections::BTreeSet;
@@ -133,7 +133,18 @@ fn choose(
         );
     }
     let choice = snapshots::choose(&fetched.origin, &names, writer).map_err(anyhow::Error::msg)?;
-    let series = Name::parse(&choice.name).map(|name| name.series);
+    let chosen = Name::parse(&choice.name);
+    let kept = files.iter().filter_map(|(_, file)| Some((snapshots::time_of_kept(file)?, file))).max();
+    if let Some((_, kept)) =
+        kept.filter(|(time, _)| writer.is_none() && Some(*time) >= chosen.map(|name| name.time))
+    {
+        let [kept, regular] = [kept, &choice.name].map(|name| path(name));
+        bail!(
+            "{} has a snapshot that is newer than the regular ones: name one.\n  {kept}\n  {regular}",
+            fetched.origin
+        );
+    }
+    let series = chosen.map(|name| name.series);
     let earlier = names.iter().rfind(|name| Some(name.series) == series && name.text != choice.name);
     (fetched.earlier, fetched.others) = (earlier.map(|name| path(name.text)), choice.others);
     Ok(choice.name)

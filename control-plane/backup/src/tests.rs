@@ -3,6 +3,7 @@
 use crate::s3::PART;
 use crate::{Access, Location, Uploads, fetch};
 use parking_lot::Mutex;
+use skep_apiserver::snapshots::Ledger;
 use skep_testing::{Random, port, skip, wait};
 use std::collections::VecDeque;
 use std::fs;
@@ -104,7 +105,16 @@ impl Server {
     }
 
     fn uploads(&self, retention: usize) -> Arc<Uploads> {
-        Uploads::new("s3://bucket/a b".parse::<Location>().unwrap(), self.access.clone(), retention)
+        Uploads::new(
+            "s3://bucket/a b".parse::<Location>().unwrap(),
+            self.access.clone(),
+            retention,
+            self.ledger(),
+        )
+    }
+
+    fn ledger(&self) -> Arc<Ledger> {
+        Arc::new(Ledger::new(self.dir.path().to_owned()))
     }
 
     /// A local snapshot of a day.
@@ -210,6 +220,36 @@ async fn the_snapshot_that_arrived_last_is_fetched() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_server_neither_adds_to_nor_prunes_a_series_that_a_clone_uploads() {
+    let Some(server) = Server::start().await else { return };
+    let names = [1, 3].map(|day| name("0a1b2c3d", day));
+    let ledger =
+        format!(r#"{{"format":1,"directory":"","interfaces":[],"writer":"0000abcd","names":{names:?}}}"#);
+    fs::create_dir(server.dir.path().join("store")).unwrap();
+    fs::write(server.dir.path().join("store/snapshot-series"), ledger).unwrap();
+    assert!(server.uploads(1).attempt(&server.snapshot(1, b"common")).await);
+    fs::write(server.folder().join(name("0a1b2c3d", 2)), "of the clone").unwrap();
+    for _ in 0..2 {
+        assert!(server.uploads(1).attempt(&server.snapshot(3, b"own")).await);
+        assert_eq!(server.has([1, 2, 3]), [true, true, false]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_regular_snapshot_is_not_taken_unasked_if_that_of_a_reset_is_newer() {
+    let (dir, access) = (tempfile::tempdir().unwrap(), Access::default());
+    let kept = "before-reset-2026-01-02T00-00-00Z.snapshot";
+    let with = async |file: &str| {
+        fs::write(dir.path().join(file), "").unwrap();
+        fetch(dir.path(), None, &access, dir.path(), |_, _| (), |_| ()).await
+    };
+    for file in [kept, &name("0a1b2c3d", 1)] {
+        assert!(with(file).await.unwrap_err().to_string().contains(kept));
+    }
+    assert!(with(&name("0a1b2c3d", 3)).await.unwrap().origin.ends_with(&name("0a1b2c3d", 3)));
+}
+
 mod slow {
     use super::*;
 
@@ -251,7 +291,7 @@ async fn refusals_name_the_remedy_and_no_credentials() {
     };
     server.faults.lock().push_back(Fault::Answer(403, "AccessDenied"));
     assert!(refusal(server.uploads(1)).await.contains("their rights"));
-    let elsewhere = Uploads::new("s3://missing".parse().unwrap(), server.access.clone(), 1);
+    let elsewhere = Uploads::new("s3://missing".parse().unwrap(), server.access.clone(), 1, server.ledger());
     assert!(refusal(elsewhere).await.contains("create the bucket"));
     let login = server.access.credentials_file.as_ref().unwrap();
     fs::write(login, "AWS_ACCESS_KEY_ID=AKIDEXAMPLE\nAWS_SECRET_ACCESS_KEY=wrong").unwrap();

@@ -10,7 +10,7 @@ use crate::sealed::{self, Sealer};
 use anyhow::{Context, Result, ensure};
 use jiff::Timestamp;
 use parking_lot::Mutex;
-use skep_apiserver::snapshots::Name;
+use skep_apiserver::snapshots::{Ledger, Name};
 use skep_base::Backoff;
 use skep_metrics::{Exposition, Kind};
 use std::fs::File;
@@ -27,6 +27,7 @@ pub struct Uploads {
     access: Access,
     /// Number of snapshots to keep; 0 for all.
     retention: usize,
+    ledger: Arc<Ledger>,
     state: Mutex<State>,
 }
 
@@ -42,8 +43,8 @@ struct State {
 
 impl Uploads {
     /// Does nothing before [`Uploads::run`].
-    pub fn new(folder: Location, access: Access, retention: usize) -> Arc<Self> {
-        Arc::new(Uploads { folder, access, retention, state: Mutex::default() })
+    pub fn new(folder: Location, access: Access, retention: usize, ledger: Arc<Ledger>) -> Arc<Self> {
+        Arc::new(Uploads { folder, access, retention, ledger, state: Mutex::default() })
     }
 
     /// The folder in the bucket.
@@ -114,6 +115,13 @@ impl Uploads {
             listed.iter().any(|file| file.key == name && file.size == Some(size))
         };
         let mut listed = bucket.list(&self.folder, new.series).await.with_context(failure)?;
+        let (ledger, own) = (self.ledger.clone(), name.to_string());
+        let files: Vec<String> = listed.iter().map(|file| file.key.clone()).collect();
+        let is_alone = move || Ok(Name::parse(&own).map_or(Ok(false), |own| ledger.is_alone(&own, &files))?);
+        if !blocking(is_alone).await.with_context(failure)? {
+            // The first snapshot of a new series follows at once.
+            return Ok(());
+        }
         if !is_there(&listed) {
             let next = || {
                 let sealer = sealer.clone();

@@ -17,7 +17,7 @@ mod target;
 #[cfg(test)]
 mod tests;
 
-pub use report::Report;
+pub use report::{Report, item as list_item};
 
 use anyhow::Result;
 use bytes::Bytes;

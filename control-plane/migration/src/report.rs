@@ -65,7 +65,10 @@ impl Report {
 }
 
 /// Writes an item of a list in 80 columns. Its words may be from the old cluster, so they get no control of the terminal.
-fn item(out: &mut fmt::Formatter<'_>, mark: &str, text: &str) -> fmt::Result {
+///
+/// # Errors
+/// Those of `out`.
+pub fn item(out: &mut impl fmt::Write, mark: &str, text: &str) -> fmt::Result {
     let mut column = mark.len();
     out.write_str(mark)?;
     for word in text.split_whitespace() {

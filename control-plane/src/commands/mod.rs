@@ -25,8 +25,8 @@ use std::path::PathBuf;
 pub(crate) enum Command {
     /// Show or change the encryption of objects on disk
     Encryption(encryption::EncryptionCommand),
-    /// Save, check or restore a snapshot of the cluster
-    Snapshot(snapshot::SnapshotCommand),
+    /// Save, check or restore a snapshot of the cluster, or bring back objects of one
+    Snapshot(Box<snapshot::SnapshotCommand>),
     /// Read a cluster of another distribution, and write a snapshot of it
     Import(import::ImportCommand),
     /// Replace the CAs, the key of service account tokens or the administrator's kubeconfig of the running cluster

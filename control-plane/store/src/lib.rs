@@ -150,7 +150,7 @@ pub use cipher::{Cipher, CipherError};
 pub use config::{Config, Replication, Timing};
 pub use datadir::{DataDir, DataFormat, RestoreDir};
 pub use error::{Compacted, DiskSpace, StoreError};
-pub use image::{SnapshotSummary, inspect_snapshot};
+pub use image::{SnapshotSummary, inspect_snapshot, read_snapshot};
 pub use replica::PeerService;
 pub use store::Store;
 pub use transport::{BoxFuture, ChunkStream, Transport, TransportError};

@@ -45,7 +45,7 @@ enum Command {
     },
     /// Read a cluster of another distribution, and write a snapshot for `skep init --from`
     Import(skep_settings::import::ImportFlags),
-    /// Try out the cluster's backup
+    /// List snapshots, bring back a namespace or an object, or try out a restore
     #[command(subcommand)]
     Snapshot(snapshot::Action),
     /// Create, list and delete the tokens with which machines join

@@ -1,13 +1,14 @@
 //! The keys of a server as a part of its snapshots, and the cipher for the data of a stopped server.
 
+use super::cipher::{Cipher, Keys};
 use super::keyfile::KeyFile;
 use super::provider::Provider;
-use super::{Encryption, EncryptionError, KMS_WAIT, Settings, configuration, plan};
+use super::{Encryption, EncryptionError, KMS_WAIT, Settings, configuration, open_key, plan};
 use serde::{Deserialize, Serialize};
 use skep_pki::PkiError;
 use skep_pki::files::write_file;
 use skep_store::DataFormat;
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -48,7 +49,31 @@ fn read(path: &Path) -> Result<String, EncryptionError> {
     })
 }
 
+/// What an EncryptionConfiguration says, or the default without one.
+fn groups(text: Option<&str>) -> Result<Vec<configuration::Group>, EncryptionError> {
+    match text {
+        None => Ok(configuration::default_groups()),
+        Some(text) => configuration::read(text.as_bytes()).map_err(EncryptionError::Refused),
+    }
+}
+
 impl KeyFiles {
+    /// The cipher for the values of the snapshot `path`, which has these keys. `configuration` replaces that in the snapshot. No key is
+    /// written to a disk.
+    pub(crate) async fn cipher(
+        &self,
+        path: &Path,
+        configuration: Option<&Path>,
+    ) -> Result<Arc<dyn skep_store::Cipher>, EncryptionError> {
+        let text = configuration.map(read).transpose()?;
+        let groups = groups(text.as_deref().or(self.configuration.as_deref()))?;
+        let (file, mut opened) = (KeyFile::parse(path.to_owned(), self.keys.as_bytes())?, HashMap::new());
+        for record in &file.records {
+            opened.insert(record.id, open_key(record, &groups, path).await?);
+        }
+        Ok(Arc::new(Cipher::new(Keys::new(&groups, &file.records, opened)?, file.path)))
+    }
+
     /// Reads the files of a server, which may run; none if it has no keys.
     ///
     /// # Errors
@@ -57,10 +82,7 @@ impl KeyFiles {
         let Some(file) = KeyFile::read(&settings.data_dir)? else { return Ok(None) };
         let keys = read(&file.path)?;
         let text = settings.configuration.as_deref().map(read).transpose()?;
-        let groups = match &text {
-            None => configuration::default_groups(),
-            Some(text) => configuration::read(text.as_bytes()).map_err(EncryptionError::Refused)?,
-        };
+        let groups = groups(text.as_deref())?;
         let mut services = BTreeSet::new();
         for record in &file.records {
             match plan::find(&record.provider, &groups) {

@@ -98,17 +98,21 @@ impl KeyFile {
     /// Reads the file; none if it does not exist.
     pub(super) fn read(data_dir: &Path) -> Result<Option<KeyFile>, EncryptionError> {
         let path = KeyFile::path(data_dir);
-        let text = match fs::read(&path) {
-            Ok(text) => text,
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-            Err(source) => return Err(EncryptionError::Io { action: "read", path, source }),
-        };
+        match fs::read(&path) {
+            Ok(text) => KeyFile::parse(path, &text).map(Some),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            Err(source) => Err(EncryptionError::Io { action: "read", path, source }),
+        }
+    }
+
+    /// Reads the content of a file.
+    pub(super) fn parse(path: PathBuf, text: &[u8]) -> Result<KeyFile, EncryptionError> {
         let invalid = |why: &str| {
             let path = path.display();
             EncryptionError::Refused(format!("{path} cannot be used: {why}; restore it from a backup"))
         };
         // The parser's message may quote a key.
-        let document: Document = serde_json::from_slice(&text)
+        let document: Document = serde_json::from_slice(text)
             .map_err(|why| invalid(&format!("line {} is damaged", why.line())))?;
         if document.version > VERSION {
             return Err(EncryptionError::Refused(format!(
@@ -119,7 +123,7 @@ impl KeyFile {
         }
         let records: Option<Vec<Record>> = document.keys.into_iter().map(record).collect();
         let records = records.ok_or_else(|| invalid("a key in it is damaged"))?;
-        Ok(Some(KeyFile { path, records }))
+        Ok(KeyFile { path, records })
     }
 
     /// A file without keys, which is not written yet.

@@ -11,7 +11,7 @@ use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
 use skep_pki::{Pki, PkiBundle};
 use skep_registry::cache::REGISTRY;
-use skep_store::{ChunkStream, StoreError, inspect_snapshot};
+use skep_store::{ChunkStream, KeyValue, StoreError, inspect_snapshot, read_snapshot};
 use skep_streams::pin;
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -35,7 +35,8 @@ pub(super) struct Header {
     time: Timestamp,
     /// Hash of the cluster's CA.
     ca_cert_hash: String,
-    pub(super) pki: PkiBundle,
+    /// None in the copy of a namespace.
+    pub(super) pki: Option<PkiBundle>,
     /// None if the data is not encrypted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) encryption: Option<KeyFiles>,
@@ -53,12 +54,18 @@ impl Header {
         // CAs that are missing are created.
         static ALONE: Mutex<()> = Mutex::new(());
         let _alone = ALONE.lock();
-        let (pki, now) = (Pki::open(&settings.data_dir.join("pki"))?, Timestamp::now());
+        let pki = Pki::open(&settings.data_dir.join("pki"))?;
+        let (ca_cert_hash, pki) = (ca_cert_hash(&pki)?, Some(pki.export(Timestamp::now())?));
+        Ok(Header { ca_cert_hash, pki, ..Header::without_cas(settings)? })
+    }
+
+    /// The header for some objects of that server. Blocks on the disk.
+    pub(super) fn without_cas(settings: &Settings) -> Result<Header, SnapshotError> {
         Ok(Header {
             release: env!("CARGO_PKG_VERSION").to_owned(),
-            time: now,
-            ca_cert_hash: ca_cert_hash(&pki)?,
-            pki: pki.export(now)?,
+            time: Timestamp::now(),
+            ca_cert_hash: String::new(),
+            pki: None,
             encryption: KeyFiles::read(settings)?,
         })
     }
@@ -113,8 +120,9 @@ impl Read for StateReader {
 }
 
 impl StateReader {
-    /// Reads the rest of the file, and fails if its checksum is wrong.
-    fn verify(mut self) -> Result<(), SnapshotError> {
+    /// Reads the rest of the file, and fails if its checksum is wrong. That comes before the outcome of reading the state, since damage
+    /// is the usual reason why a state cannot be read.
+    fn verified<T>(mut self, outcome: Result<T, StoreError>) -> Result<T, SnapshotError> {
         let error = failed("read", &self.path);
         io::copy(&mut self, &mut io::sink()).map_err(&error)?;
         let StateReader { path, input, digest } = self;
@@ -123,7 +131,10 @@ impl StateReader {
         if expected != digest.finish().as_ref() {
             return Err(SnapshotError::Damaged { path, why: "its checksum is wrong".to_owned() });
         }
-        Ok(())
+        outcome.map_err(|error| match error {
+            StoreError::Invalid(why) => SnapshotError::Damaged { path, why },
+            other => SnapshotError::Damaged { path, why: other.to_string() },
+        })
     }
 }
 
@@ -197,15 +208,7 @@ pub fn check(path: &Path) -> Result<SnapshotInfo, SnapshotError> {
     let summary = inspect_snapshot(&mut state, &mut |key| {
         objects += u64::from(key.starts_with(REGISTRY.as_bytes()));
     });
-    // First, since damage is the usual reason why a state cannot be read.
-    state.verify()?;
-    let summary = summary.map_err(|error| {
-        let why = match error {
-            StoreError::Invalid(why) => why,
-            other => other.to_string(),
-        };
-        SnapshotError::Damaged { path: path.to_owned(), why }
-    })?;
+    let summary = state.verified(summary)?;
     let services = encryption.map(|keys| keys.services).unwrap_or_default();
     Ok(SnapshotInfo {
         version: release,
@@ -218,4 +221,23 @@ pub fn check(path: &Path) -> Result<SnapshotInfo, SnapshotError> {
         keys_encrypted: !services.is_empty(),
         key_services: services,
     })
+}
+
+/// The time of a file, and its keys that are `wanted`, with their values decrypted. `configuration` replaces the EncryptionConfiguration in
+/// the file. Blocks on the disk.
+///
+/// # Errors
+/// As [`check`], and if a key management service is missing.
+pub async fn read(
+    path: &Path,
+    configuration: Option<&Path>,
+    wanted: impl Fn(&[u8]) -> bool,
+) -> Result<(Timestamp, Vec<KeyValue>), SnapshotError> {
+    let (header, mut state) = open(path)?;
+    let cipher = match &header.encryption {
+        Some(keys) => Some(keys.cipher(path, configuration).await?),
+        None => None,
+    };
+    let kvs = read_snapshot(&mut state, cipher, &wanted);
+    Ok((header.time, state.verified(kvs)?))
 }

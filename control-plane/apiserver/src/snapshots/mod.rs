@@ -15,22 +15,25 @@
 //!
 //! [`save()`] writes a file from a running server or from a stopped one, [`SnapshotHandler`] is the server's part of that, [`check`]
 //! verifies a file, [`restore()`] makes a new server from it, [`recover`] makes a single server from the last of several, and a
-//! [`SnapshotSchedule`] makes snapshots regularly.
+//! [`SnapshotSchedule`] makes snapshots regularly. [`read`] returns objects of a file, also of the copies of [`deleted`] namespaces, which
+//! have this format without the CAs.
 
+pub mod deleted;
 mod file;
 mod handler;
 mod name;
 mod origin;
 mod restore;
+mod room;
 mod save;
 mod schedule;
 #[cfg(test)]
 mod tests;
 
-pub use file::{SnapshotInfo, check};
+pub use file::{SnapshotInfo, check, read};
 pub use handler::{PATH, SnapshotHandler};
-pub use name::{Choice, Name, choose};
-pub use origin::writer;
+pub use name::{Choice, Name, choose, time_of_kept};
+pub use origin::{Ledger, writer};
 pub use restore::{RestoredServer, recover, restore};
 pub use save::{of_server, save, write};
 pub use schedule::{SnapshotSchedule, newest};
@@ -95,6 +98,14 @@ pub enum SnapshotError {
         "the server that uses the data directory does not send a snapshot: {0}; stop it, and run the command again"
     )]
     Refused(Status),
+    /// A new file would leave too little free space.
+    #[error("{path} needs {} MiB more free space: free disk space, or set snapshot-dir", missing.div_ceil(1 << 20))]
+    NoRoom {
+        /// The directory.
+        path: PathBuf,
+        /// Bytes.
+        missing: u64,
+    },
     /// What was asked for is impossible.
     #[error("{0}")]
     Impossible(String),
@@ -138,6 +149,12 @@ fn remedy(error: &io::Error) -> &'static str {
 fn failed(action: &'static str, path: &Path) -> impl Fn(io::Error) -> SnapshotError + use<> {
     let path = path.to_owned();
     move |source| SnapshotError::Io { action, path: path.clone(), source }
+}
+
+/// Names of the entries of a directory; none if it does not exist.
+pub fn names(dir: &Path) -> Vec<String> {
+    let items = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    items.filter_map(|item| item.file_name().into_string().ok()).collect()
 }
 
 /// Runs work that blocks on the disk.

@@ -6,7 +6,7 @@
 //! |---|---|
 //! | CA | clusters |
 //! | member | the servers of a cluster |
-//! | line | a cluster, and each cluster that was restored from it; `ID.PARENT.REVISION` if it is known what was restored |
+//! | line | a cluster, and each cluster that was restored from it |
 //! | writer | a data directory and its copies |
 //! | revision | older and newer data of a line, whatever the clock says |
 //!
@@ -17,7 +17,7 @@ use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 use std::collections::HashSet;
 
-const TIME: &str = "%Y-%m-%dT%H-%M-%SZ";
+pub(super) const TIME: &str = "%Y-%m-%dT%H-%M-%SZ";
 const SUFFIX: &str = ".snapshot";
 /// The line of a cluster that was never restored.
 pub(super) const FIRST_LINE: &str = "00000000";
@@ -25,7 +25,8 @@ pub(super) const FIRST_LINE: &str = "00000000";
 /// The name of a regular snapshot. Names are ordered by revision, and then by time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Name<'a> {
-    pub(super) revision: Option<u64>,
+    /// None in a name of release 0.3.0.
+    pub revision: Option<u64>,
     /// When the snapshot was made, by the server's clock.
     pub time: Timestamp,
     /// The beginning that all snapshots of a data directory share.
@@ -47,12 +48,21 @@ pub(super) fn name(series: &str, revision: u64, time: Timestamp) -> String {
     format!("{series}{revision}-{}{SUFFIX}", time.strftime(TIME))
 }
 
+/// A text that ends with a time, without that, and the time.
+pub(super) fn split_time(text: &str) -> Option<(&str, Timestamp)> {
+    let (start, time) = text.split_at_checked(text.len().checked_sub("2000-01-01T00-00-00Z".len())?)?;
+    Some((start, DateTime::strptime(TIME, time).ok()?.to_zoned(TimeZone::UTC).ok()?.timestamp()))
+}
+
+/// The time of a snapshot that was made before an upgrade, a reset or a purge; none for another file.
+pub fn time_of_kept(file: &str) -> Option<Timestamp> {
+    Some(split_time(file.strip_prefix("before-")?.strip_suffix(SUFFIX)?)?.1)
+}
+
 impl<'a> Name<'a> {
     /// None for the name of another file.
     pub fn parse(text: &'a str) -> Option<Name<'a>> {
-        let stem = text.strip_suffix(SUFFIX)?;
-        let (start, time) = stem.split_at_checked(stem.len().checked_sub("2000-01-01T00-00-00Z".len())?)?;
-        let time = DateTime::strptime(TIME, time).ok()?.to_zoned(TimeZone::UTC).ok()?.timestamp();
+        let (start, time) = split_time(text.strip_suffix(SUFFIX)?).filter(|_| text.starts_with("skep-"))?;
         let (series, revision) = match start.match_indices('-').nth(4) {
             Some((at, _)) => (&start[..=at], Some(start[at + 1..].strip_suffix('-')?.parse().ok()?)),
             None => (start, None),
@@ -64,6 +74,11 @@ impl<'a> Name<'a> {
     fn parts(&self) -> [Option<&'a str>; 4] {
         let [ca, member, line, writer] = [1, 2, 3, 4].map(|at| self.series.split_terminator('-').nth(at));
         [ca, member, line.or(Some(FIRST_LINE)), writer]
+    }
+
+    /// The [`super::writer`] of the data directory that has made it.
+    pub fn writer(&self) -> Option<&'a str> {
+        self.parts()[3]
     }
 
     /// Whether each of two snapshots may have writes that the other one lacks.
@@ -91,32 +106,14 @@ pub(super) fn sorted(files: &[String]) -> Vec<Name<'_>> {
     names
 }
 
-/// Whether snapshots are of one history: each line began after the one before had ended, and with the data of all its snapshots.
-fn is_one_history(names: &[Name<'_>]) -> bool {
-    let lines: Vec<_> = names.chunk_by(|one, next| one.parts()[2] == next.parts()[2]).collect();
-    let continues = |earlier: &[Name<'_>], later: &[Name<'_>]| {
-        let (last, [ca, _, line, _]) = (earlier.last()?, later.first()?.parts());
-        let (parent, base) = line?.split_once('.')?.1.split_once('.')?;
-        let ([its_ca, _, its_line, _], base) = (last.parts(), base.parse::<u64>().ok()?);
-        let has_all = last.revision.is_some() && earlier.iter().all(|name| name.revision <= Some(base));
-        Some(has_all && ca == its_ca && its_line?.starts_with(parent))
-    };
-    let has_copies = |line: &[Name<'_>]| {
-        let servers = last_of_each_series(line);
-        servers.iter().any(|one| servers.iter().any(|other| one.diverges_from(other)))
-    };
-    !lines.iter().any(|line| has_copies(line))
-        && lines.windows(2).all(|pair| continues(pair[0], pair[1]) == Some(true))
-}
-
 /// The newest first.
 fn last_of_each_series<'a>(names: &[Name<'a>]) -> Vec<Name<'a>> {
     let mut seen = HashSet::new();
     names.iter().rev().filter(|name| seen.insert(name.series)).copied().collect()
 }
 
-/// Chooses the last of the snapshots of a folder, if they are of one history. The last one of `writer` is taken otherwise, and also in
-/// place of a snapshot of a copy.
+/// Chooses the last of the snapshots of a folder, unless some diverge: nothing proves that a restored cluster replaces its original, and
+/// is not a trial. The last one of `writer` is taken then.
 ///
 /// # Errors
 /// If there is no answer. The message has the candidates.
@@ -125,9 +122,8 @@ pub fn choose(folder: &str, names: &[Name<'_>], writer: Option<&str>) -> Result<
     let others = |name: &Name<'_>| -> Vec<String> {
         newest.iter().filter(|other| name.diverges_from(other)).map(|other| other.text.to_owned()).collect()
     };
-    let own = newest.iter().find(|name| writer.is_some() && name.parts()[3] == writer);
-    let last =
-        newest.first().filter(|last| is_one_history(names) && own.is_none_or(|own| !own.diverges_from(last)));
+    let own = newest.iter().find(|name| writer.is_some() && name.writer() == writer);
+    let last = newest.first().filter(|_| newest.iter().all(|name| others(name).is_empty()));
     match last.or(own) {
         Some(name) => Ok(Choice { name: name.text.to_owned(), others: others(name) }),
         None if names.is_empty() => Err(format!("{folder} has no snapshot: check the name of the folder")),
@@ -150,9 +146,14 @@ mod tests {
 
     const OWN: &str = "skep-ca-1-00000000-own-";
     const SECOND_SERVER: &str = "skep-ca-2-00000000-second-";
-    /// Another cluster, a restored one, a server that has joined it, and a copied directory.
-    const FOREIGN: [&str; 4] =
-        ["skep-other-1-00000000-a-", "skep-ca-1-line-b-", "skep-ca-3-line-c-", "skep-ca-1-00000000-copy-"];
+    /// Another cluster, a restored one, a server that has joined it, a copied directory, and a trial that release 0.4.0 has restored.
+    const FOREIGN: [&str; 5] = [
+        "skep-other-1-00000000-a-",
+        "skep-ca-1-line-b-",
+        "skep-ca-3-line-c-",
+        "skep-ca-1-00000000-copy-",
+        "skep-ca-1-new.00000000.7-d-",
+    ];
     const RELEASED: &str = "skep-ca-1-2023-01-01T00-00-00Z.snapshot";
 
     fn file(series: &str, revision: u64, day: i64) -> String {
@@ -181,26 +182,13 @@ mod tests {
     }
 
     #[test]
-    fn a_restored_cluster_is_taken_only_if_it_continues_the_last_snapshot() {
-        let chosen = |files: &[&str], writer| {
-            let names: Vec<_> = files.iter().filter_map(|file| Name::parse(file)).collect();
-            choose("folder", &names, writer).ok().map(|choice| choice.name)
-        };
-        let [last, later, copy] = [file(OWN, 6, 0), file(SECOND_SERVER, 7, 0), file(FOREIGN[3], 5, 0)];
-        let [new, newer] = [100, 101].map(|revision| file("skep-ca-1-new.00000000.6-b-", revision, 1));
-        assert_eq!(chosen(&[RELEASED, &last, &new, &newer], None), Some(newer.clone()));
-        assert_eq!(chosen(&[&last, &new], Some("own")), Some(last.clone()));
-        let stranger = file(FOREIGN[1], 5, 0);
-        let unclear: [&[&str]; 5] = [
-            &[&later, &last, &new],
-            &[&new, &last, &newer],
-            &[&copy, &last, &new],
-            &[&stranger, &new],
-            &[RELEASED, &new],
-        ];
-        for files in unclear {
-            assert_eq!(chosen(files, None), None, "{files:?}");
-        }
+    fn a_snapshot_from_before_a_reset_is_no_regular_one() {
+        let kept = "before-reset-2023-11-14T22-13-20Z.snapshot";
+        assert_eq!(
+            (Name::parse(kept), time_of_kept(kept)),
+            (None, Timestamp::from_second(1_700_000_000).ok())
+        );
+        assert_eq!(time_of_kept(RELEASED), None);
     }
 
     #[test]

@@ -1,7 +1,6 @@
 //! New servers from snapshots, and a single server from the last of several.
 
 use super::file::{SnapshotInfo, check, open};
-use super::origin::record_base;
 use super::save::lock;
 use super::{SnapshotError, failed};
 use crate::encryption::{Settings, backup};
@@ -33,6 +32,10 @@ pub async fn restore(
     // Before anything is changed.
     let snapshot = check(file)?;
     let (header, state) = open(file)?;
+    let Some(cas) = &header.pki else {
+        let why = format!("{} has only one namespace: use `skep snapshot bring-back`", file.display());
+        return Err(SnapshotError::Impossible(why));
+    };
     let (store, pki) = (data_dir.join("store"), data_dir.join("pki"));
     let was_interrupted = RestoreDir::is_interrupted(&store);
     if !was_interrupted && pki.exists() {
@@ -50,7 +53,7 @@ pub async fn restore(
     if was_interrupted && pki.exists() {
         std::fs::remove_dir_all(&pki).map_err(failed("remove", &pki))?;
     }
-    header.pki.install(&pki)?;
+    cas.install(&pki)?;
     let configuration = match &header.encryption {
         None => configuration,
         Some(keys) => {
@@ -63,7 +66,6 @@ pub async fn restore(
     // Secrets are encrypted from now on, even if they were not.
     let cipher = backup::cipher(&settings, DataFormat::New).await?;
     Store::restore(dir, Config { cipher, ..Config::new(&store) }, Box::new(state)).await?;
-    record_base(data_dir, snapshot.revision);
     Ok(RestoredServer { snapshot, configuration })
 }
 
@@ -73,6 +75,6 @@ pub async fn restore(
 /// If the server runs, or never had others.
 pub async fn recover(settings: &Settings) -> Result<(), SnapshotError> {
     let (dir, config) = lock(settings).await?;
-    record_base(&settings.data_dir, Store::recover(dir, config).await?);
+    Store::recover(dir, config).await?;
     Ok(())
 }

@@ -4,9 +4,10 @@
 
 use super::file::{ca_cert_hash, check};
 use super::name::{Choice, Name, choose, name, sorted};
-use super::origin::{line, writer};
+use super::origin::{Ledger, line};
+use super::room::{self, Disk};
 use super::save::PARTIAL;
-use super::{SnapshotError, blocking, failed, of_server, write};
+use super::{SnapshotError, blocking, failed, names, of_server, write};
 use crate::encryption::Settings;
 use crate::server::ApiServer;
 use jiff::{SignedDuration, Timestamp};
@@ -14,7 +15,7 @@ use parking_lot::Mutex;
 use skep_metrics::{Exposition, Kind};
 use skep_pki::Pki;
 use skep_store::Store;
-use std::fs::{self, DirBuilder};
+use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -24,12 +25,17 @@ use tokio::sync::watch;
 
 /// Maximum delay before a failed snapshot is tried again.
 const RETRY: Duration = Duration::from_secs(300);
+/// Snapshots in the data directory take at most the disk's size divided by this, except for the newest one.
+const SHARE: u64 = 10;
 
 /// Makes snapshots of this server at regular intervals.
 pub struct SnapshotSchedule {
     store: Store,
     settings: Settings,
     dir: PathBuf,
+    ledger: Arc<Ledger>,
+    /// Measures the disk of a directory.
+    disk: fn(&Path) -> Result<Disk, SnapshotError>,
     interval: Duration,
     /// Number of files to keep; 0 for all.
     retention: usize,
@@ -56,12 +62,6 @@ fn is_overdue(newest: Timestamp, now: Timestamp, interval: Duration) -> bool {
         .is_ok_and(|age| age > interval.saturating_mul(2).saturating_add(RETRY))
 }
 
-/// Names of the entries of a directory; none if it does not exist.
-fn names(dir: &Path) -> Vec<String> {
-    let items = fs::read_dir(dir).map_or_else(|_| Vec::new(), |items| items.flatten().collect());
-    items.into_iter().filter_map(|item| item.file_name().into_string().ok()).collect()
-}
-
 /// The newest snapshot in a directory, of whichever server.
 ///
 /// # Errors
@@ -80,6 +80,8 @@ impl SnapshotSchedule {
         retention: usize,
     ) -> Arc<Self> {
         Arc::new(SnapshotSchedule {
+            ledger: Arc::new(Ledger::new(settings.data_dir.clone())),
+            disk: Disk::of,
             store,
             settings,
             dir,
@@ -91,6 +93,11 @@ impl SnapshotSchedule {
             latest: watch::Sender::new(None),
             error: Mutex::default(),
         })
+    }
+
+    /// The record of the snapshots that this server has written.
+    pub fn ledger(&self) -> Arc<Ledger> {
+        self.ledger.clone()
     }
 
     /// Follows the file that was made last.
@@ -119,19 +126,22 @@ impl SnapshotSchedule {
         server.metrics.include(move |out| this.expose(out));
     }
 
-    /// Makes snapshots until the future is dropped. A failure changes no earlier snapshot.
-    pub async fn run(self: Arc<Self>) {
+    /// Makes snapshots until the future is dropped. A failure changes no earlier snapshot. `destination` is where they are copied to, or
+    /// empty.
+    pub async fn run(self: Arc<Self>, destination: String) {
         if let Ok(series) = self.series().await {
             let this = self.clone();
             // Without an intact file, a snapshot is due at once.
-            let _ = blocking(move || this.resume(&series)).await;
+            let _ = blocking(move || this.resume(&series, destination)).await;
         }
         let mut pause = pause(self.newest(), Timestamp::now(), self.interval);
         loop {
             // The timer stands still while the machine sleeps, and does not follow a clock that is set forward.
             let (due, mut left) = (Timestamp::now().checked_add(pause).unwrap_or(Timestamp::MAX), pause);
             while !left.is_zero() && Timestamp::now() < due {
-                tokio::time::sleep(left.min(RETRY)).await;
+                if tokio::time::timeout(left.min(RETRY), self.ledger.left.notified()).await.is_ok() {
+                    break;
+                }
                 left = left.saturating_sub(RETRY);
             }
             let start = Instant::now();
@@ -155,18 +165,21 @@ impl SnapshotSchedule {
 
     /// The beginning of the names of this server's files.
     async fn series(&self) -> Result<String, SnapshotError> {
-        let dir = self.settings.data_dir.clone();
+        let (dir, ledger) = (self.settings.data_dir.clone(), self.ledger());
         let (hash, writer) =
-            blocking(move || Ok((ca_cert_hash(&Pki::open(&dir.join("pki"))?)?, writer(&dir)?))).await?;
+            blocking(move || Ok((ca_cert_hash(&Pki::open(&dir.join("pki"))?)?, ledger.writer()?))).await?;
         // A server that has just started may not have applied its log yet.
         self.store.barrier().await?;
-        let (hash, line) =
-            (hash.trim_start_matches("sha256:"), line(&self.store, &self.settings.data_dir).await?);
+        let (hash, line) = (hash.trim_start_matches("sha256:"), line(&self.store).await?);
         Ok(format!("skep-{hash:.8}-{:016x}-{line}-{writer}-", self.store.member_id()))
     }
 
     /// Continues from the newest file of an earlier run. A damaged file must not be uploaded, since it would replace intact ones.
-    fn resume(&self, series: &str) -> Result<(), SnapshotError> {
+    /// A new destination gets the present data first.
+    fn resume(&self, series: &str, destination: String) -> Result<(), SnapshotError> {
+        if self.ledger.set_destination(destination)? {
+            return Ok(());
+        }
         let (files, reached) = (names(&self.dir), Some(self.store.revision()));
         // A disk that was rolled back has not reached the revisions of some files.
         let newest =
@@ -181,34 +194,67 @@ impl SnapshotSchedule {
 
     /// Makes a snapshot, and removes the oldest ones when it is complete.
     async fn make(self: &Arc<Self>, now: Timestamp) -> Result<PathBuf, SnapshotError> {
-        let (this, series) = (self.clone(), self.series().await?);
-        let name = name(&series, self.store.revision(), now);
-        blocking(move || this.prepare(&series)).await?;
+        let name = loop {
+            let (this, name) = (self.clone(), name(&self.series().await?, self.store.revision(), now));
+            // A second turn has a new series.
+            if let Some(name) = blocking(move || Ok(this.prepare(&name)?.then_some(name))).await? {
+                break name;
+            }
+        };
         let path = self.dir.join(&name);
         write(&path, of_server(&self.store, &self.settings).await?).await?;
         self.newest.store(now.as_second(), Ordering::Relaxed);
         let this = self.clone();
-        blocking(move || {
-            let replaced = Name::parse(&name).map(|new| new.replaces(&names(&this.dir), this.retention));
-            this.remove(replaced.unwrap_or_default())
-        })
-        .await?;
+        blocking(move || this.prune(&name)).await?;
         Ok(path)
     }
 
-    /// Creates the directory, and removes what a killed process of this server left there.
-    fn prepare(&self, series: &str) -> Result<(), SnapshotError> {
+    /// Creates the directory, removes what a killed process of this server left there, makes room, and records the name. Returns false
+    /// if the server has to begin another series.
+    fn prepare(&self, name: &str) -> Result<bool, SnapshotError> {
         let created = DirBuilder::new().recursive(true).mode(0o700).create(&self.dir);
         created.map_err(failed("write", &self.dir))?;
-        let is_left = |name: &String| name.starts_with(series) && name.ends_with(PARTIAL);
-        self.remove(names(&self.dir).into_iter().filter(is_left).collect())
+        let mut files = names(&self.dir);
+        let invalid =
+            || SnapshotError::Impossible(format!("{name} is no name of a snapshot: check the clock"));
+        let new = Name::parse(name).ok_or_else(invalid)?;
+        if !self.ledger.is_alone(&new, &files)? {
+            return Ok(false);
+        }
+        // The newest one stays until the next one is complete.
+        let mut spare = new.replaces(&files, if self.retention == 0 { 0 } else { 2 });
+        spare.reverse();
+        files.retain(|file| file.starts_with(new.series) && file.ends_with(PARTIAL));
+        room::remove(&self.dir, &files)?;
+        // The store first writes its state into a file of its own.
+        let (size, data_dir) = (self.store.size().1, &self.settings.data_dir);
+        let needed = if self.dir.starts_with(data_dir) { 2 * size } else { size };
+        let disk = (self.disk)(&self.dir)?;
+        match room::enough(&room::sizes(&self.dir, &spare), disk.missing(needed)) {
+            Some(count) => room::remove(&self.dir, &spare[..count])?,
+            None => disk.check(&self.dir, needed)?,
+        }
+        if !self.dir.starts_with(data_dir) {
+            (self.disk)(data_dir)?.check(data_dir, size)?;
+        }
+        self.ledger.record(name.to_owned()).map(|()| true)
     }
 
-    fn remove(&self, names: Vec<String>) -> Result<(), SnapshotError> {
-        names.iter().try_for_each(|name| {
-            let path = self.dir.join(name);
-            fs::remove_file(&path).map_err(failed("remove", &path))
-        })
+    /// Removes the snapshots that a complete one replaces.
+    fn prune(&self, name: &str) -> Result<(), SnapshotError> {
+        let (files, Some(new)) = (names(&self.dir), Name::parse(name)) else { return Ok(()) };
+        if self.retention == 0 || !self.ledger.is_alone(&new, &files)? {
+            return Ok(());
+        }
+        let mut earlier = new.replaces(&files, 1);
+        earlier.reverse();
+        let mut count = new.replaces(&files, self.retention).len();
+        if self.dir.starts_with(&self.settings.data_dir) {
+            let (kept, budget) =
+                (room::sizes(&self.dir, &[name.to_owned()])[0], (self.disk)(&self.dir)?.total / SHARE);
+            count = count.max(room::above(&room::sizes(&self.dir, &earlier), kept, budget));
+        }
+        room::remove(&self.dir, &earlier[..count])
     }
 
     fn expose(&self, out: &mut Exposition) {
@@ -233,6 +279,7 @@ mod tests {
     use super::super::restore;
     use super::super::tests::{Cluster, open};
     use super::*;
+    use std::fs;
 
     fn at(second: i64) -> Timestamp {
         Timestamp::from_second(1_700_000_000 + second).unwrap()
@@ -247,7 +294,7 @@ mod tests {
             let settings = Settings { data_dir: data_dir.to_owned(), ..cluster.settings.clone() };
             let schedule = SnapshotSchedule::new(open(&settings).await, settings, dir.clone(), RETRY, 1);
             let path = schedule.make(at(second)).await.unwrap();
-            let line = line(&schedule.store, data_dir).await.unwrap();
+            let line = line(&schedule.store).await.unwrap();
             schedule.store.clone().shutdown().await;
             (path, line)
         };
@@ -258,11 +305,9 @@ mod tests {
             restore(&made[source].0, &data_dir, None).await.unwrap();
             let new = snapshot(&data_dir, 1).await;
             assert!(made.iter().all(|(_, line)| *line != new.1), "{copy}");
-            assert_eq!(newest(&dir, None).is_ok(), copy == "trial", "only a single successor is taken");
+            assert!(newest(&dir, None).is_err(), "{copy} passes for the cluster");
             made.push(new);
         }
-        let chain = [0, 2, 3].map(|at| made[at].0.file_name().unwrap().to_str().unwrap().to_owned());
-        assert_eq!(choose("", &sorted(&chain), None).unwrap().name, chain[2]);
         // At the same path, as on another machine.
         let away = original.with_extension("away");
         fs::rename(original, &away).unwrap();
@@ -272,6 +317,58 @@ mod tests {
         snapshot(original, 2).await;
         snapshot(&target.path().join("trial"), 3).await;
         assert_eq!(made.iter().map(|(path, _)| path.exists()).collect::<Vec<_>>(), [true, false, true, true]);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_server_removes_nothing_of_a_series_that_a_clone_writes() {
+        let (cluster, target) = (Cluster::start(None).await, tempfile::tempdir().unwrap());
+        let (store, settings) = (cluster.store.clone(), cluster.settings.clone());
+        let schedule = SnapshotSchedule::new(store, settings, target.path().to_owned(), RETRY, 1);
+        let common = schedule.make(at(0)).await.unwrap();
+        let series = schedule.series().await.unwrap();
+        let of_clone = target.path().join(name(&series, cluster.store.revision(), at(1)));
+        fs::copy(&common, &of_clone).unwrap();
+        let made = [schedule.make(at(2)).await.unwrap(), schedule.make(at(3)).await.unwrap()];
+        assert_eq!(
+            [&common, &of_clone, &made[0], &made[1]].map(|file| file.exists()),
+            [true, true, false, true]
+        );
+        assert!(newest(target.path(), None).is_err());
+        let own = super::super::writer(&cluster.settings.data_dir).unwrap();
+        assert_eq!(target.path().join(newest(target.path(), Some(&own)).unwrap().name), made[1]);
+        cluster.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn snapshots_take_only_their_share_of_the_disk_and_leave_room() {
+        static DISK: Mutex<Disk> = Mutex::new(Disk { total: 1 << 40, free: 1 << 40 });
+        let cluster = Cluster::start(None).await;
+        let (store, settings) = (cluster.store.clone(), cluster.settings.clone());
+        let dir = settings.data_dir.join("snapshots");
+        let mut schedule = SnapshotSchedule::new(store, settings, dir.clone(), RETRY, 7);
+        Arc::get_mut(&mut schedule).unwrap().disk = |_| Ok(*DISK.lock());
+        let mut made = Vec::new();
+        for second in 0..5 {
+            made.push(schedule.make(at(second)).await.unwrap());
+        }
+        let kept = dir.join("before-upgrade-2020-01-01T00-00-00Z.snapshot");
+        let size = fs::copy(&made[0], &kept).unwrap();
+        let existing = || made.iter().map(|file| file.exists()).collect::<Vec<_>>();
+        let just_enough = (1 << 30) + 2 * cluster.store.size().1;
+
+        DISK.lock().free = just_enough - size * 9 / 2;
+        let refusal = schedule.make(at(5)).await.unwrap_err();
+        assert!(matches!(refusal, SnapshotError::NoRoom { .. }) && existing() == [true; 5], "{refusal}");
+        DISK.lock().free = just_enough - size * 3 / 2;
+        schedule.make(at(6)).await.unwrap();
+        assert_eq!(existing(), [false, false, true, true, true]);
+        *DISK.lock() = Disk { total: size * 35, free: size * 30 };
+        schedule.make(at(7)).await.unwrap();
+        assert_eq!(existing(), [false, false, false, false, true]);
+        *DISK.lock() = Disk { total: size * 5, free: size * 4 };
+        let last = schedule.make(at(8)).await.unwrap();
+        assert!(names(&dir).len() == 2 && last.exists() && kept.exists());
+        cluster.stop().await;
     }
 
     #[test]
@@ -309,7 +406,7 @@ mod tests {
         let blocked = target.path().join("blocked");
         fs::write(&blocked, "").unwrap();
         let failing = schedule(&blocked);
-        let task = tokio::spawn(failing.clone().run());
+        let task = tokio::spawn(failing.clone().run(String::new()));
         while failing.failed.load(Ordering::Relaxed) == 0 {
             tokio::task::yield_now().await;
         }
@@ -332,14 +429,15 @@ mod tests {
         assert_eq!(found(), newest);
         fs::rename(keys.with_extension("away"), &keys).unwrap();
 
-        let resumed = || {
+        let resumed = |destination: &str| {
             let restarted = schedule(&dir);
-            let _ = restarted.resume(&series);
+            let _ = restarted.resume(&series, destination.to_owned());
             restarted.latest.borrow().clone()
         };
-        assert_eq!(resumed(), Some(dir.join(&newest[1])));
+        let last = Some(dir.join(&newest[1]));
+        assert_eq!(["", "s3://new", "s3://new"].map(resumed), [last.clone(), None, last]);
         fs::write(dir.join(&newest[1]), "damaged").unwrap();
-        assert_eq!(resumed(), None);
+        assert_eq!(resumed("s3://new"), None);
         cluster.stop().await;
     }
 

@@ -16,7 +16,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
 use tempfile::TempDir;
 
-const SECRET: &str = "the password is swordfish";
+pub(super) const SECRET: &str = "the password is swordfish";
 
 /// A store with objects, and the keys of its cluster.
 pub(super) struct Cluster {
@@ -30,7 +30,7 @@ fn objects(store: &Store) -> Vec<KeyValue> {
     store.range(b"", b"", 0, None).unwrap().kvs
 }
 
-async fn put(store: &Store, key: String, value: &str) {
+pub(super) async fn put(store: &Store, key: String, value: &str) {
     let op = Op::Put { key: key.into(), value: value.to_owned().into() };
     store.txn(Txn { compare: Vec::new(), ops: vec![op] }).await.unwrap();
 }

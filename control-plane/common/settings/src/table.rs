@@ -262,16 +262,18 @@ pub const KEYS: &[Key] = &[
         .default("false")
         .help("Reload the EncryptionConfiguration when it changes"),
     server("snapshot-dir", Kind::Path).value("DIR").help(
-        "Directory for periodic snapshots of the cluster; each server with this setting writes its own \
-         snapshots",
+        "Directory for periodic snapshots of the cluster, of which each server writes its own. Default: \
+         snapshots in the data directory",
     ),
-    server("snapshot-interval", Kind::Duration).help("Time between two snapshots, such as 6h"),
+    server("snapshot-interval", Kind::Duration)
+        .default("12h")
+        .help("Time between two snapshots. 0 turns them off, and also the copies of deleted namespaces"),
     server("snapshot-retention", Kind::Number(0, 100_000))
         .default("7")
-        .help("Number of snapshots to keep; 0 for all"),
+        .help("Number of snapshots to keep, as far as the disk has room; 0 for all"),
     server("snapshot-url", Kind::Text).value("URL").help(
         "Folder in an S3 bucket for encrypted copies of the periodic snapshots, as s3://BUCKET/FOLDER. \
-         Needs snapshot-interval and snapshot-key-file",
+         Needs snapshot-key-file",
     ),
     server("snapshot-key-file", Kind::File).help(
         "File with at least 32 random characters, with which snapshots in S3 are encrypted. Keep a copy \
@@ -520,8 +522,8 @@ pub const KEYS: &[Key] = &[
     agent("eviction-hard", Kind::JoinedOrNone)
         .value("SIGNAL<AMOUNT,…")
         .default(
-            "memory.available<100Mi,nodefs.available<10%,nodefs.inodesFree<5%,\
-             imagefs.available<15%,imagefs.inodesFree<5%",
+            "memory.available<100Mi,nodefs.available<10%:10Gi,nodefs.inodesFree<5%,\
+             imagefs.available<15%:10Gi,imagefs.inodesFree<5%",
         )
         .help(
             "Hard eviction thresholds, such as memory.available<500Mi: below a threshold, the node evicts \

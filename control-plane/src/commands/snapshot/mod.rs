@@ -1,6 +1,7 @@
 //! The command that makes, checks, rehearses and restores snapshots.
 
 mod findings;
+mod objects;
 mod rehearsal;
 mod scratch;
 pub(crate) mod upgrade;
@@ -18,6 +19,7 @@ use skep_object::GroupResource;
 use skep_object::well_known::CONTROL_PLANE;
 use skep_registry::cache::prefix_of;
 use skep_settings::import::PROBLEMS_FOUND;
+use skep_settings::snapshot::ObjectCommand;
 use std::path::{Path, PathBuf};
 
 /// What the command does.
@@ -41,17 +43,22 @@ enum Output {
 
 /// Makes, checks and restores snapshots of the cluster.
 #[derive(Args, Debug)]
-#[command(mut_args = describe_access)]
+#[command(mut_args = describe_access, subcommand_negates_reqs = true)]
 pub(crate) struct SnapshotCommand {
     /// save: write a snapshot of the server on this machine, whether it runs or not. status: check a whole snapshot, and print a
     /// summary. restore: create a new cluster with one server from a snapshot; the data directory must not have the data of a server.
     /// rehearse: restore into a temporary server and read every object; exits with 3 if something could not be read
-    #[arg(value_enum, value_name = "ACTION")]
-    action: Action,
+    #[arg(value_enum, value_name = "ACTION", required = true)]
+    action: Option<Action>,
     /// Snapshot file. It contains the cluster's keys: protect it like a password. Except with save, also s3://BUCKET/PATH, or a
     /// folder, whose newest snapshot is taken
-    #[arg(value_name = "FILE")]
-    file: PathBuf,
+    #[arg(value_name = "FILE", required = true)]
+    file: Option<PathBuf>,
+    #[command(subcommand)]
+    objects: Option<ObjectCommand>,
+    /// With list, get and bring-back: the server's snapshot-dir
+    #[arg(long, value_name = "DIR")]
+    snapshot_dir: Option<PathBuf>,
     /// Data directory of the server
     #[arg(long, value_name = "DIR", default_value = "/var/lib/skep")]
     data_dir: PathBuf,
@@ -67,6 +74,9 @@ pub(crate) struct SnapshotCommand {
 
 /// Describes the flags that are settings of the server.
 fn describe_access(flag: clap::Arg) -> clap::Arg {
+    // The commands for objects have their own formats.
+    let is_shared = flag.get_long().is_some_and(|name| name != "output");
+    let flag = flag.global(is_shared);
     if flag.get_help().is_some() {
         flag
     } else {
@@ -80,12 +90,21 @@ impl SnapshotCommand {
         let SnapshotCommand {
             action,
             file,
+            objects,
+            snapshot_dir,
             data_dir,
             encryption_provider_config: configuration,
             access,
             output,
         } = self;
         let runtime = crate::new_runtime()?;
+        if let Some(command) = objects {
+            let snapshot_dir = crate::snapshot::directory(snapshot_dir.as_deref(), &data_dir);
+            return runtime.block_on(
+                objects::Files { data_dir, snapshot_dir, configuration, access: access.into() }.run(command),
+            );
+        }
+        let (action, file) = action.zip(file).context("name an action and a file")?;
         if action == Action::Save {
             crate::init_logging(0);
             // The files that are written must be readable by their owner alone.

@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-pub use self::reader::{SnapshotSummary, inspect_snapshot};
+pub use self::reader::{SnapshotSummary, inspect_snapshot, read_snapshot};
 pub(crate) use self::reader::{last_entry, read};
 use crate::{
     cipher::CipherError,
@@ -219,9 +219,9 @@ impl<'a> Chunks<'a> {
             Position::Done => Ok(None),
             Position::First => {
                 self.position = Position::After(None);
-                chunk(FIRST, |out| {
-                    self.put_first(out);
-                    Ok(())
+                let View { applied, membership, requests, fingerprint, .. } = self.view;
+                first_chunk(&self.values, |out| {
+                    head::put(out, *fingerprint, applied.as_ref(), membership, requests)
                 })
                 .map(Some)
             }
@@ -236,14 +236,40 @@ impl<'a> Chunks<'a> {
             }
         }
     }
+}
 
-    fn put_first(&self, out: &mut Vec<u8>) {
-        let View { applied, membership, requests, fingerprint, .. } = self.view;
+fn first_chunk(values: &Values, put_head: impl FnOnce(&mut Vec<u8>)) -> Result<Vec<u8>, StoreError> {
+    chunk(FIRST, |out| {
         out.extend_from_slice(MAGIC);
         codec::put_u32(out, VERSION);
-        codec::put_u32(out, self.values.codec().id());
-        head::put(out, *fingerprint, applied.as_ref(), membership, requests);
-    }
+        codec::put_u32(out, values.codec().id());
+        put_head(out);
+        Ok(())
+    })
+}
+
+/// Some keys of a revision as chunks. They have no digest, so no state can be assembled from them.
+pub(crate) fn excerpt(
+    kvs: &[KeyValue],
+    revision: Revision,
+    values: &Values,
+) -> impl Iterator<Item = Result<Vec<u8>, StoreError>> {
+    let fingerprint = Fingerprint { revision, compacted: revision, live: kvs.len() as u64, digest: 0 };
+    let first = first_chunk(values, |out| {
+        head::put(out, fingerprint, None, &StoredMembership::default(), &Requests::default())
+    });
+    let mut rest = kvs.iter().peekable();
+    let keys = std::iter::from_fn(move || {
+        rest.peek()?;
+        let filled = chunk::<CipherError>(KEYS, |out| {
+            while let Some(kv) = rest.next_if(|_| out.len() < CHUNK) {
+                codec::put_key_value(out, kv, values)?;
+            }
+            Ok(())
+        });
+        Some(filled.map_err(invalid))
+    });
+    [first].into_iter().chain(keys).chain([chunk(LAST, |_| Ok(()))])
 }
 
 /// A complete, verified state of another member.

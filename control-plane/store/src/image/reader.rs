@@ -1,13 +1,16 @@
 //! Reads snapshots from files.
 
-use std::io::Read;
+use std::{io::Read, sync::Arc};
+
+use bytes::Bytes;
 
 use super::{Assembler, FIRST, KEYS, LAST, Received, Splitter, first, invalid, open, with_plain_values};
 use crate::{
+    cipher::Cipher,
     codec::{Malformed, Reader, ValueCodec, Values, is_encrypted},
     error::StoreError,
     head::Head,
-    types::{LogId, Revision},
+    types::{KeyValue, LogId, Revision},
 };
 
 /// Size of the pieces in which a file is read, in bytes.
@@ -100,15 +103,53 @@ pub fn inspect_snapshot(
     snapshot: &mut dyn Read,
     on_key: &mut dyn FnMut(&[u8]),
 ) -> Result<SnapshotSummary, StoreError> {
+    walk(snapshot, &mut |_, key, _, _| {
+        on_key(key);
+        Ok(())
+    })
+}
+
+/// As [`inspect_snapshot`], but returns the keys that are `wanted`, with their values decrypted.
+///
+/// # Errors
+/// Also if `cipher` cannot decrypt one of these values.
+pub fn read_snapshot(
+    snapshot: &mut dyn Read,
+    cipher: Option<Arc<dyn Cipher>>,
+    wanted: &dyn Fn(&[u8]) -> bool,
+) -> Result<Vec<KeyValue>, StoreError> {
+    let (values, mut kvs) = (Values::tagged(cipher), Vec::new());
+    walk(snapshot, &mut |codec, key, [create_revision, mod_revision], stored| {
+        if wanted(key) {
+            let value = values.of_file(codec).decode_or_reason(key, stored).map_err(invalid)?;
+            kvs.push(KeyValue { key: Bytes::copy_from_slice(key), value, create_revision, mod_revision });
+        }
+        Ok(())
+    })?;
+    Ok(kvs)
+}
+
+/// Gets the codec, a key, the revisions of its creation and its last change, and its encoded value.
+type Visit<'a> = dyn FnMut(ValueCodec, &[u8], [Revision; 2], &[u8]) -> Result<(), StoreError> + 'a;
+
+fn walk(snapshot: &mut dyn Read, visit: &mut Visit<'_>) -> Result<SnapshotSummary, StoreError> {
     let mut chunks = ChunkReader::new(snapshot);
     let (codec, Head { fingerprint, .. }) = head(&chunks.chunk()?)?;
     let mut summary = SnapshotSummary { revision: fingerprint.revision, keys: 0, is_encrypted: false };
     loop {
         let chunk = chunks.chunk()?;
-        match open(&chunk).map_err(invalid)? {
-            (KEYS, payload) => inspect_keys(payload, codec, &mut summary, on_key).map_err(invalid)?,
+        let mut r = match open(&chunk).map_err(invalid)? {
+            (KEYS, payload) => Reader(payload),
             (LAST, _) => break,
             _ => return Err(invalid(Malformed("order of chunks"))),
+        };
+        while !r.0.is_empty() {
+            let key = r.slice().map_err(invalid)?;
+            let revisions = [r.u64().map_err(invalid)?, r.u64().map_err(invalid)?];
+            let value = r.slice().map_err(invalid)?;
+            visit(codec, key, revisions, value)?;
+            summary.keys += 1;
+            summary.is_encrypted |= codec == ValueCodec::Tagged && is_encrypted(value);
         }
     }
     chunks.end()?;
@@ -116,21 +157,4 @@ pub fn inspect_snapshot(
         return Err(invalid(format!("it has {} keys instead of {}", summary.keys, fingerprint.live)));
     }
     Ok(summary)
-}
-
-fn inspect_keys(
-    payload: &[u8],
-    codec: ValueCodec,
-    summary: &mut SnapshotSummary,
-    on_key: &mut dyn FnMut(&[u8]),
-) -> Result<(), Malformed> {
-    let mut r = Reader(payload);
-    while !r.0.is_empty() {
-        on_key(r.slice()?);
-        let _revisions = (r.u64()?, r.u64()?);
-        let value = r.slice()?;
-        summary.keys += 1;
-        summary.is_encrypted |= codec == ValueCodec::Tagged && is_encrypted(value);
-    }
-    Ok(())
 }

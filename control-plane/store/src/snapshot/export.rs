@@ -15,9 +15,10 @@ use crate::{
     datadir::DataDir,
     error::StoreError,
     files::io_error,
-    image::{Chunks, View},
+    image::{self, Chunks, View},
     shared::Shared,
     transport::ChunkStream,
+    types::{KeyValue, Revision},
 };
 
 /// A file that is being read.
@@ -52,6 +53,19 @@ impl Snapshots {
             .await
             .unwrap_or_else(|panic| Err(StoreError::Failed(format!("snapshot: {panic}"))))?;
         Ok(Box::pin(futures::stream::try_unfold(reading, next_piece)))
+    }
+
+    /// Some keys of a revision.
+    pub(crate) fn excerpt(&self, kvs: Vec<KeyValue>, revision: Revision) -> ChunkStream {
+        let ((sender, pieces), values) = (mpsc::channel(PIECES), self.values.clone());
+        blocking::produce(sender, move |emit| {
+            for chunk in image::excerpt(&kvs, revision, &values) {
+                if !emit(chunk.map(Bytes::from).map_err(|error| error.to_string())) {
+                    break;
+                }
+            }
+        });
+        Box::pin(Pieces(pieces))
     }
 
     /// The state of a stopped store, whose directory stays locked until the end of the stream. It needs no space in the directory.

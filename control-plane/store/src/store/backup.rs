@@ -24,7 +24,7 @@ use crate::{
     requests::Requests,
     shared::{Shared, State},
     transport::ChunkStream,
-    types::{LogId, MemberId, Revision, StoredMembership},
+    types::{KeyValue, LogId, MemberId, Revision, StoredMembership},
     wal::{self, Log},
 };
 
@@ -48,6 +48,11 @@ impl Store {
             let (snapshots, shared) = (store.inner.snapshots.clone(), store.inner.shared.clone());
             snapshots.export(shared).await
         })
+    }
+
+    /// These keys of a revision, with values encrypted as on disk, for [`crate::read_snapshot`]. [`Store::restore`] refuses them.
+    pub fn excerpt(&self, kvs: Vec<KeyValue>, revision: Revision) -> ChunkStream {
+        self.inner.snapshots.excerpt(kvs, revision)
     }
 
     /// As [`Store::snapshot`], of a store that is not open. The snapshot includes every write in the log, even writes that may not have

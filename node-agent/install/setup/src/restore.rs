@@ -214,11 +214,8 @@ impl Restored {
             ));
         }
         warnings.extend(self.lacking(settings));
-        if settings.text("snapshot-interval").is_none() {
-            warnings.push(
-                "this machine makes no snapshots: set snapshot-interval, and snapshot-url or snapshot-dir"
-                    .to_owned(),
-            );
+        if settings.text("snapshot-url").or(settings.text("snapshot-dir")).is_none() {
+            warnings.push("no copy of new snapshots leaves this machine: set snapshot-url".to_owned());
         }
         warnings.iter().for_each(|warning| terminal::report("warning", warning));
         Ok(())

@@ -3,6 +3,7 @@
 use anyhow::{Context, Result};
 use skep_host::programs;
 use skep_machine::{Paths, Settings};
+use skep_settings::snapshot::ObjectCommand;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
@@ -30,15 +31,35 @@ pub enum Action {
         #[arg(short, long, value_name = "FORMAT", value_parser = ["json"])]
         output: Option<String>,
     },
+    /// The commands for single objects.
+    #[command(flatten)]
+    Objects(ObjectCommand),
 }
 
 /// Replaces this process by `skep-server`; returns only when that fails.
 pub fn run(paths: &Paths, action: Action) -> Result<()> {
-    let (Action::Rehearse { source, output }, settings) = (action, Settings::of_machine(paths)?);
-    let source = source.or_else(|| settings.text("snapshot-url")).or_else(|| settings.text("snapshot-dir"));
-    let source = source.context("this machine has neither snapshot-url nor snapshot-dir: name a snapshot")?;
-    let mut server = command(paths, "rehearse", &settings)?;
-    server.args(output.map(|format| format!("--output={format}"))).args(["--", &source]);
+    let settings = Settings::of_machine(paths)?;
+    let dir = settings.text("snapshot-dir");
+    let mut server = match action {
+        Action::Rehearse { source, output } => {
+            let default = || paths.data().join("snapshots").display().to_string();
+            let source = source.or_else(|| settings.text("snapshot-url")).or(dir).unwrap_or_else(default);
+            let mut server = command(paths, "rehearse", &settings)?;
+            server.args(output.map(|format| format!("--output={format}"))).args(["--", &source]);
+            server
+        }
+        Action::Objects(objects) => {
+            let name = match objects {
+                ObjectCommand::List => "list",
+                ObjectCommand::Get { .. } => "get",
+                ObjectCommand::BringBack(_) => "bring-back",
+            };
+            let mut server = command(paths, name, &settings)?;
+            server.args(dir.map(|dir| format!("--snapshot-dir={dir}")));
+            server.args(std::env::args_os().skip_while(|word| word != name).skip(1));
+            server
+        }
+    };
     Err(server.exec()).context("cannot run skep-server")
 }
 

@@ -1,0 +1,161 @@
+//! An object of a snapshot, and the names of kinds; pure.
+
+use anyhow::{Context, Result};
+use serde_json::Value;
+use skep_object::json::{list, text, texts};
+use skep_registry::cache::REGISTRY;
+use skep_store::KeyValue;
+use std::fmt;
+
+/// A kind as the store names it: its group, `core` for none, and its plural.
+pub(super) type Kind<'a> = (&'a str, &'a str);
+
+pub(super) const NAMESPACES: Kind<'_> = ("core", "namespaces");
+pub(super) const CLAIMS: Kind<'_> = ("core", "persistentvolumeclaims");
+pub(super) const VOLUMES: Kind<'_> = ("core", "persistentvolumes");
+pub(super) const DEFINITIONS: Kind<'_> = ("apiextensions.k8s.io", "customresourcedefinitions");
+
+#[derive(Clone, Debug)]
+pub(super) struct Item {
+    pub(super) group: String,
+    pub(super) plural: String,
+    pub(super) object: Value,
+}
+
+/// The kind and the namespace in the key of an object; none for another key.
+pub(super) fn parts(key: &[u8]) -> Option<(Kind<'_>, Option<&str>)> {
+    let mut parts = std::str::from_utf8(key).ok()?.strip_prefix(REGISTRY)?.split('/');
+    Some(((parts.next()?, parts.next()?), parts.next().filter(|_| parts.next().is_some())))
+}
+
+/// A name as a part of a path. Names of roles may have almost any character.
+pub(super) fn encode_segment(name: &str) -> String {
+    let encode = |byte: u8| match byte.is_ascii_alphanumeric() || b"-.:".contains(&byte) {
+        true => char::from(byte).to_string(),
+        false => format!("%{byte:02X}"),
+    };
+    name.bytes().map(encode).collect()
+}
+
+/// The path of a version of the API.
+pub(super) fn version_path(api_version: &str) -> String {
+    format!("/{}/{api_version}", if api_version.contains('/') { "apis" } else { "api" })
+}
+
+/// The path of a collection.
+pub(super) fn collection_path(api_version: &str, namespace: &str, plural: &str) -> String {
+    match namespace {
+        "" => format!("{}/{plural}", version_path(api_version)),
+        _ => format!("{}/namespaces/{namespace}/{plural}", version_path(api_version)),
+    }
+}
+
+impl Item {
+    pub(super) fn read(kv: &KeyValue) -> Result<Item> {
+        let failure = || {
+            format!(
+                "cannot read {}: use the release that made the snapshot",
+                String::from_utf8_lossy(&kv.key)
+            )
+        };
+        let ((group, plural), _) = parts(&kv.key).with_context(failure)?;
+        // The error could quote a Secret.
+        let object =
+            serde_json::from_slice::<Value>(&kv.value).ok().filter(|object| object["metadata"].is_object());
+        Ok(Item { group: group.to_owned(), plural: plural.to_owned(), object: object.with_context(failure)? })
+    }
+
+    pub(super) fn kind(&self) -> Kind<'_> {
+        (&self.group, &self.plural)
+    }
+
+    pub(super) fn text(&self, path: &str) -> &str {
+        text(&self.object, path)
+    }
+
+    pub(super) fn name(&self) -> &str {
+        self.text("/metadata/name")
+    }
+
+    pub(super) fn namespace(&self) -> &str {
+        self.text("/metadata/namespace")
+    }
+
+    pub(super) fn uid(&self) -> &str {
+        self.text("/metadata/uid")
+    }
+
+    pub(super) fn is(&self, kind: Kind<'_>, name: &str) -> bool {
+        self.kind() == kind && self.name() == name
+    }
+
+    pub(super) fn is_deleting(&self) -> bool {
+        is_deleting(&self.object)
+    }
+
+    pub(super) fn owners(&self) -> &[Value] {
+        list(&self.object, "/metadata/ownerReferences")
+    }
+
+    pub(super) fn controller(&self) -> Option<&Value> {
+        self.owners().iter().find(|owner| owner["controller"] == true)
+    }
+
+    pub(super) fn is_owned_by(&self, other: &Item) -> bool {
+        self.owners().iter().any(|owner| owner["uid"] == other.uid())
+    }
+
+    /// Whether this is the definition of the other one's kind.
+    pub(super) fn defines(&self, other: &Item) -> bool {
+        self.kind() == DEFINITIONS
+            && (self.text("/spec/group"), self.text("/spec/names/plural")) == other.kind()
+    }
+
+    pub(super) fn collection(&self) -> String {
+        collection_path(self.text("apiVersion"), self.namespace(), &self.plural)
+    }
+
+    pub(super) fn path(&self) -> String {
+        format!("{}/{}", self.collection(), encode_segment(self.name()))
+    }
+}
+
+pub(super) fn is_deleting(object: &Value) -> bool {
+    object["metadata"]["deletionTimestamp"].is_string()
+}
+
+/// As kubectl names an object.
+impl fmt::Display for Item {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let group = if self.group == "core" { String::new() } else { format!(".{}", self.group) };
+        let name = format!("{}{group}/{}", self.text("kind").to_lowercase(), self.name());
+        out.write_str(&name.replace(char::is_control, "?"))
+    }
+}
+
+/// The group and the plural of the kind that kubectl would take a word for. `items` have the definitions of custom kinds.
+pub(super) fn find_kind(word: &str, items: &[Item]) -> Option<(String, String)> {
+    let word = word.to_lowercase();
+    let (name, group) = word.split_once('.').map_or((&*word, None), |(name, group)| (name, Some(group)));
+    let matches = |its_group: &str, names: &[&str]| {
+        group.is_none_or(|group| group == its_group) && names.iter().any(|one| one.eq_ignore_ascii_case(name))
+    };
+    let table = skep_kinds::table();
+    let built_in = table.rows().filter(|row| {
+        let names = [&row.plural, &row.singular].into_iter().chain(&row.short_names);
+        matches(&row.gvk.group, &names.map(|name| &**name).collect::<Vec<_>>())
+    });
+    let built_in = built_in.map(|row| row.stored_in()).map(|kind| {
+        (if kind.group.is_empty() { "core" } else { &*kind.group }.to_owned(), kind.resource.to_string())
+    });
+    let custom = items.iter().filter(|item| item.kind() == DEFINITIONS).filter(|item| {
+        let names = ["plural", "singular", "kind"].map(|name| text(&item.object["spec"]["names"], name));
+        matches(
+            item.text("/spec/group"),
+            &[&names[..], &texts(&item.object, "/spec/names/shortNames")].concat(),
+        )
+    });
+    let custom =
+        custom.map(|item| (item.text("/spec/group").to_owned(), item.text("/spec/names/plural").to_owned()));
+    built_in.chain(custom).next()
+}
