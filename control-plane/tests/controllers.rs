@@ -427,7 +427,8 @@ async fn a_pod_is_bound_after_others_have_changed_it_too_often() {
 /// Offers local volumes as the agent of a node does, and carries out all requests at once.
 async fn serve_local_volumes(agent: Arc<dyn Client>, name: &'static str, free: &str) {
     let target = Collection::core("nodes").object(name);
-    let state = LocalVolumes { path: "/v".to_owned(), free: free.to_owned() }.render();
+    let state =
+        LocalVolumes { path: "/v".to_owned(), free: free.to_owned(), ..LocalVolumes::default() }.render();
     let state = Patch::Merge(json!({"metadata": {"annotations": {local_volumes::STATE: state}}}));
     agent.patch(&target, &state, &WriteOptions::default()).await.unwrap();
     let view = Informer::all(agent.clone(), Collection::core("nodes"));

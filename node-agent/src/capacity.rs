@@ -1,10 +1,12 @@
-//! Reports exhausted resources as Events of the node: shares of its tables, SNAT ports, Service maps and neighbour tables.
+//! Reports exhausted resources as Events of the node: shares of its tables, SNAT ports, Service maps and neighbour tables; and full volumes.
 
 use crate::dataplane::DataplaneHandle;
 use crate::status::{AgentStatus, Subject};
 use parking_lot::Mutex;
 use skep_client::{Client, Recorder, Reference};
 use skep_dataplane::{Excess, Lack, OwnerName, Shared, neighbors};
+use skep_pods::pressure::NodePressure;
+use skep_pods::volumes::local::Ledger;
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
@@ -174,6 +176,17 @@ pub(crate) async fn watch_neighbors(status: AgentStatus, events: NodeEvents) {
         }
         status.set_problems(Subject::Neighbors, warnings);
         tokio::time::sleep(NEIGHBOR_PERIOD).await;
+    }
+}
+
+/// Shows volumes above their size, and a shortage that evictions cannot end. Runs until the agent exits.
+pub(crate) async fn watch_storage(status: AgentStatus, volumes: Ledger, pressure: NodePressure) {
+    let mut remarkable = volumes.remarkable();
+    loop {
+        let all = remarkable.borrow_and_update().clone();
+        let above = all.iter().filter(|volume| volume.excess() > 0).take(MAX_NAMED).map(ToString::to_string);
+        status.set_problems(Subject::Resources, above.chain(pressure.problem()).collect());
+        let _ = tokio::time::timeout(PERIOD, remarkable.changed()).await;
     }
 }
 

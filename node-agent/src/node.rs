@@ -2,6 +2,7 @@
 
 use crate::agent::{Agent, Base, api_client};
 use crate::announce::Addresses;
+use crate::capacity;
 use crate::certificates::Certificates;
 use crate::endpoint_removal::EndpointRemoval;
 use crate::flags::Flags;
@@ -20,6 +21,7 @@ use skep_pods::cri::Runtime;
 use skep_pods::devices::claims::DeviceClaims;
 use skep_pods::devices::manager::Assignments;
 use skep_pods::eviction::Evictor;
+use skep_pods::eviction::core::Signal;
 use skep_pods::eviction::images::ImageCollector;
 use skep_pods::images::Images;
 use skep_pods::node::{Facts, NodeObject};
@@ -32,7 +34,7 @@ use skep_pods::pressure::NodePressure;
 use skep_pods::server::{AgentEndpoints, Server, pod_resources};
 use skep_pods::shutdown::ShutdownWatcher;
 use skep_pods::volumes::drivers::DriverRegistration;
-use skep_pods::volumes::local::LocalVolumeWorker;
+use skep_pods::volumes::local::{Ledger, LocalVolumeWorker};
 use skep_pods::volumes::{Volumes, create_pods_directory, make_shared};
 use skep_pods::workers::checkpoints::Allocations;
 use skep_pods::workers::context::Context;
@@ -118,11 +120,15 @@ pub(crate) async fn run(
 
     let services = base.informers.services.clone();
     let (nodes, name) = (base.informers.node.clone(), flags.node_name.clone());
-    let volumes = Volumes::new(api.clone(), node.clone());
-    certificates.spawn_rotation(base.client.clone(), &nodes, &tls, volumes.clone());
     let directory = flags.local_volumes().context("invalid --local-volumes-dir")?;
-    let local_volumes = LocalVolumeWorker::new(api.clone(), volumes.clone(), directory, &node.data_dir);
-    local_volumes.spawn(nodes.clone());
+    let policy = eviction.clone();
+    let threshold =
+        move |size| policy.reserved(Signal::NodeDisk, size).max(policy.reserved(Signal::ImageDisk, size));
+    let ledger = Ledger::open(directory, &node.data_dir, Box::new(threshold));
+    tasks::spawn(capacity::watch_storage(base.status.clone(), ledger.clone(), pressure.clone()));
+    let volumes = Volumes::new(api.clone(), node.clone()).with_local(ledger);
+    certificates.spawn_rotation(base.client.clone(), &nodes, &tls, volumes.clone());
+    LocalVolumeWorker::new(api.clone(), volumes.clone()).spawn(nodes.clone());
     tasks::spawn(load_balancer_ports::follow(
         base.client.clone(),
         flags.node_name.clone(),

@@ -310,7 +310,7 @@ impl Plan {
             "StorageClass" if object["provisioner"] == LOCAL_PATH => {
                 (object["provisioner"], object["volumeBindingMode"]) =
                     (local_volumes::PROVISIONER.into(), "WaitForFirstConsumer".into());
-                remove(object, "", "parameters");
+                object["parameters"] = local_volumes::without_sizes();
                 self.report.change("New volumes of these classes are Skep's local volumes.", name);
             }
             "PersistentVolume" if annotation(object, PROVISIONED_BY) == Some(LOCAL_PATH) => {

@@ -79,6 +79,8 @@ pub enum Subject {
     ApiAddress,
     /// The neighbour tables of the host.
     Neighbors,
+    /// Full volumes, and shortages of the node.
+    Resources,
 }
 
 impl Subject {
@@ -113,6 +115,7 @@ impl Subject {
             Self::PodCidrs => "pod cidrs",
             Self::ApiAddress => "api address",
             Self::Neighbors => "neighbours",
+            Self::Resources => "resources",
         }
     }
 }

@@ -9,6 +9,7 @@ pub mod clock;
 pub(crate) mod command;
 pub mod cri;
 pub mod devices;
+pub mod disk_usage;
 pub mod eviction;
 pub mod grpc;
 pub mod images;

@@ -22,6 +22,7 @@ pub struct NodePressure(Arc<Mutex<Report>>);
 #[derive(Debug, Default)]
 struct Report {
     conditions: BTreeSet<Condition>,
+    problem: Option<String>,
     /// Number of evicted pods by signal or limit.
     evictions: BTreeMap<&'static str, u64>,
 }
@@ -34,6 +35,15 @@ impl NodePressure {
 
     pub(crate) fn set(&self, conditions: BTreeSet<Condition>) {
         self.0.lock().conditions = conditions;
+    }
+
+    /// A shortage that evictions cannot end.
+    pub fn problem(&self) -> Option<String> {
+        self.0.lock().problem.clone()
+    }
+
+    pub(crate) fn set_problem(&self, problem: Option<String>) {
+        self.0.lock().problem = problem;
     }
 
     pub(crate) fn count(&self, signal: &'static str) {

@@ -12,16 +12,34 @@ pub const STATE: &str = "skep.dev/local-volumes";
 /// The annotation with the [`Requests`] to a node.
 pub const REQUESTS: &str = "skep.dev/local-volume-requests";
 
+/// The annotation of a PersistentVolume with the name of the node that has its directory.
+pub const NODE: &str = "skep.dev/local-volume-node";
+/// The annotation of a PersistentVolume with the [`Terms`] that its node has accepted.
+pub const TERMS: &str = "skep.dev/local-volume-terms";
+/// The annotation of a PersistentVolume whose claim was deleted: the time at which its data is deleted.
+pub const KEPT_UNTIL: &str = "skep.dev/kept-until";
+/// The parameter of a StorageClass that allows claims for which the node has no room.
+pub const OVERCOMMIT: &str = "allowOvercommit";
+/// The parameter of a StorageClass that says whether volumes are limited to their size.
+pub const ENFORCE_SIZE: &str = "enforceSize";
+
 /// What comes before the reason in a failed request.
 const FAILED: &str = "error: ";
 
 /// Where a node keeps local volumes, and how much room it has for new ones.
-#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub struct LocalVolumes {
     /// The directory that contains the volumes.
     pub path: String,
-    /// The free space, a quantity.
+    /// The space that is promised to nobody, a quantity. It includes the data of deleted claims.
     pub free: String,
+    /// Whether the data of deleted claims has to make room.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub needs_room: bool,
+    /// The volumes whose [`Terms`] the node does not know.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub without_terms: Vec<String>,
 }
 
 impl LocalVolumes {
@@ -36,11 +54,44 @@ impl LocalVolumes {
     }
 }
 
+/// What a volume gets from its node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(default)]
+pub struct Terms {
+    /// Its claim, as `namespace/name`.
+    pub claim: String,
+    /// Its size in bytes.
+    pub size: u64,
+    /// Whether it must stay within that size.
+    #[serde(rename = "limited")]
+    pub is_limited: bool,
+    /// Whether the node keeps that much space for it.
+    #[serde(rename = "promised")]
+    pub is_promised: bool,
+    /// Whether its claim was deleted, so that its data may make room for others.
+    #[serde(rename = "released")]
+    pub is_released: bool,
+}
+
+impl Terms {
+    /// Those in the annotation of a PersistentVolume.
+    pub fn read(volume: &Value) -> Option<Terms> {
+        serde_json::from_str(annotation(volume, TERMS)?).ok()
+    }
+
+    /// The annotation's text.
+    pub fn render(&self) -> String {
+        serde_json::to_string(self).unwrap_or_default()
+    }
+}
+
 /// What a node shall do with a volume, or why it could not.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Request {
     /// Make the volume's directory.
-    Create,
+    Create(Terms),
+    /// Apply other terms to an existing volume.
+    Change(Terms),
     /// Delete the volume's directory with its content.
     Remove,
     /// The node failed for this reason.
@@ -55,23 +106,39 @@ pub type Requests = BTreeMap<String, Request>;
 pub fn read_requests(node: &Value) -> Requests {
     let text = annotation(node, REQUESTS).unwrap_or_default();
     let entries: BTreeMap<String, Value> = serde_json::from_str(text).unwrap_or_default();
-    let request = |value: &Value| match value.as_str()? {
-        "create" => Some(Request::Create),
+    let terms = |name: &str| serde_json::from_value(entries.get(&terms_key(name))?.clone()).ok();
+    let request = |name: &str, value: &Value| match value.as_str()? {
+        "create" => Some(Request::Create(terms(name).unwrap_or_default())),
+        "change" => terms(name).map(Request::Change),
         "remove" => Some(Request::Remove),
         other => other.strip_prefix(FAILED).map(|reason| Request::Failed(reason.to_owned())),
     };
-    entries.into_iter().filter_map(|(name, value)| Some((name, request(&value)?))).collect()
+    entries.iter().filter_map(|(name, value)| Some((name.clone(), request(name, value)?))).collect()
+}
+
+fn terms_key(name: &str) -> String {
+    format!("{name}/terms")
 }
 
 /// The annotation's text.
 pub fn render_requests(requests: &Requests) -> String {
-    let text = |request: &Request| match request {
-        Request::Create => "create".to_owned(),
-        Request::Remove => "remove".to_owned(),
-        Request::Failed(reason) => format!("{FAILED}{reason}"),
-    };
-    let entries = requests.iter().map(|(name, request)| (name.clone(), Value::String(text(request))));
-    Value::Object(entries.collect()).to_string()
+    let mut entries = serde_json::Map::new();
+    for (name, request) in requests {
+        let (text, terms) = match request {
+            Request::Create(terms) => ("create".to_owned(), Some(terms)),
+            Request::Change(terms) => ("change".to_owned(), Some(terms)),
+            Request::Remove => ("remove".to_owned(), None),
+            Request::Failed(reason) => (format!("{FAILED}{reason}"), None),
+        };
+        entries.insert(name.clone(), text.into());
+        entries.extend(terms.map(|terms| (terms_key(name), serde_json::json!(terms))));
+    }
+    Value::Object(entries).to_string()
+}
+
+/// The parameters of a class that stands in for one of local-path-provisioner, whose claims request sizes that mean nothing.
+pub fn without_sizes() -> Value {
+    serde_json::json!({OVERCOMMIT: "true", ENFORCE_SIZE: "false"})
 }
 
 /// Whether it is the name of a local volume: `pvc-` and the UID of a claim. Such a name is one component of a path, never
@@ -97,7 +164,11 @@ mod tests {
 
     #[test]
     fn the_state_of_a_node_survives_its_annotation() {
-        let state = LocalVolumes { path: "/var/lib/skep/volumes".to_owned(), free: "83Gi".to_owned() };
+        let state = LocalVolumes {
+            path: "/var/lib/skep/volumes".to_owned(),
+            free: "83Gi".to_owned(),
+            ..LocalVolumes::default()
+        };
         assert_eq!(state.render(), r#"{"path":"/var/lib/skep/volumes","free":"83Gi"}"#);
         assert_eq!(LocalVolumes::read(&node(STATE, &state.render())), Some(state));
         for broken in ["", "{}", r#"{"path":"/a"}"#, r#"{"path":1,"free":"1Gi"}"#, "[]"] {
@@ -108,13 +179,17 @@ mod tests {
 
     #[test]
     fn requests_survive_their_annotation() {
+        let terms = Terms { claim: "d/c".to_owned(), size: 5, is_limited: true, ..Terms::default() };
         let requests = Requests::from([
-            ("pvc-1".to_owned(), Request::Create),
+            ("pvc-0".to_owned(), Request::Change(Terms { is_released: true, ..terms.clone() })),
+            ("pvc-1".to_owned(), Request::Create(terms)),
             ("pvc-2".to_owned(), Request::Remove),
             ("pvc-3".to_owned(), Request::Failed("no space: \"/a\"".to_owned())),
         ]);
         let text = render_requests(&requests);
-        assert_eq!(text, r#"{"pvc-1":"create","pvc-2":"remove","pvc-3":"error: no space: \"/a\""}"#);
+        for entry in [r#""pvc-1":"create""#, r#""pvc-2":"remove","pvc-3":"error: no space: \"/a\""}"#] {
+            assert!(text.contains(entry), "{text}");
+        }
         assert_eq!(read_requests(&node(REQUESTS, &text)), requests);
         assert_eq!(render_requests(&Requests::new()), "{}");
     }

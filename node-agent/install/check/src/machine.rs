@@ -199,13 +199,14 @@ fn disk(paths: &Paths, settings: &Settings, problems: &mut Problems) {
     }
 }
 
-/// Warns of a disk on which the node evicts pods with the default of `eviction-hard`, although it may have much free space.
+/// Warns of a disk on which the node evicts pods with the default of `eviction-hard`, although it has room for some images.
 fn pressure(free: u64, size: u64) -> Option<String> {
-    /// Threshold of `imagefs.available` in percent.
+    /// Threshold of `imagefs.available` in percent, and in GiB.
     const LEAST: u64 = 15;
-    (free < size / 100 * LEAST).then(|| {
+    const MOST: u64 = 10;
+    (free < (size / 100 * LEAST).min(MOST * GIB)).then(|| {
         format!(
-            "only {} % of the disk with /var/lib is free, and nodes evict pods below {LEAST} %: free some space, or set other thresholds \
+            "only {} % of the disk with /var/lib is free, and nodes evict pods below {LEAST} % or {MOST} GiB, whichever is less: free some space, or set other thresholds \
              in /etc/skep/config.yaml, such as eviction-hard: [memory.available<100Mi, nodefs.available<5Gi, imagefs.available<5Gi]",
             free / (size / 100)
         )
@@ -238,10 +239,10 @@ mod tests {
     }
 
     #[test]
-    fn large_disk_on_which_nodes_evict_pods_is_reported() {
-        let text = pressure(120 * GIB, 1000 * GIB).unwrap();
+    fn disk_on_which_nodes_evict_pods_is_reported() {
+        let text = pressure(6 * GIB, 50 * GIB).unwrap();
         assert!(text.contains("only 12 %") && text.contains("eviction-hard"), "{text}");
-        assert_eq!(pressure(150 * GIB, 1000 * GIB), None);
+        assert_eq!(pressure(10 * GIB, 1000 * GIB), None);
         assert_eq!(pressure(0, 0), None);
     }
 

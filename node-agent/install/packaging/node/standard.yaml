@@ -5,3 +5,6 @@ metadata:
   name: standard
 provisioner: skep.dev/local
 volumeBindingMode: WaitForFirstConsumer
+allowVolumeExpansion: true
+# There, sizes mean nothing.
+parameters: {allowOvercommit: "true", enforceSize: "false"}

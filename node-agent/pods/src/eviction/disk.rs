@@ -1,12 +1,12 @@
 //! Measures the directories and logs of pods: one pod after the other, on a thread of its own, and each at most once a minute.
 
-use crate::eviction::core::{DiskUsage, sum};
+use crate::disk_usage::{DiskUsage, sum, tree};
 use crate::pod::sandbox::{Node, PodId, id};
 use crate::volumes::mounts_below;
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
-use std::fs::{DirEntry, Metadata, ReadDir};
+use std::fs::DirEntry;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -17,8 +17,6 @@ use tokio::task::JoinHandle;
 const INTERVAL: Duration = Duration::from_secs(60);
 /// How long the caller waits for measurements. Those of large volumes are ready at a later call.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// Number of nested directories that are open at once.
-const MAX_OPEN: usize = 64;
 /// Directories of volumes whose contents count as ephemeral storage of the pod.
 const EPHEMERAL: [&str; 3] =
     ["kubernetes.io~empty-dir", "kubernetes.io~configmap", "kubernetes.io~downward-api"];
@@ -105,7 +103,7 @@ fn pod_files(node: &Node, pod: &Pod) -> PodFiles {
         let measure = move |entry: DirEntry| {
             let name =
                 entry.file_name().into_string().ok().filter(|name| !except.contains(&name.as_str()))?;
-            Some((name, tree(&entry.path(), device?, mounts)))
+            Some((name, tree(&entry.path(), Some(device?), mounts)))
         };
         entries(&folder).filter_map(measure).collect::<BTreeMap<String, DiskUsage>>()
     };
@@ -117,50 +115,6 @@ fn pod_files(node: &Node, pod: &Pod) -> PodFiles {
     }
 }
 
-/// Usage of a directory tree, without other file systems that are mounted there, such as volumes in memory. `mounts` are not
-/// touched: a file server that does not answer would stop the measurement of all pods.
-fn tree(root: &Path, device: u64, mounts: &[PathBuf]) -> DiskUsage {
-    let (mut bytes, mut inodes) = (0f64, 0f64);
-    // Returns whether it is a directory whose content counts, too.
-    let mut add = |meta: &Metadata| {
-        if meta.dev() != device {
-            return false;
-        }
-        // A file with several names counts once: each name has its share. The links of a directory are its subdirectories.
-        let share = if meta.is_dir() { 1.0 } else { 1.0 / meta.nlink().max(1) as f64 };
-        bytes += meta.blocks().saturating_mul(512) as f64 * share;
-        inodes += share;
-        meta.is_dir()
-    };
-    // The root, and directories that are nested too deeply to be read at once.
-    let mut later: Vec<PathBuf> = Vec::new();
-    if !mounts.iter().any(|point| point == root)
-        && std::fs::symlink_metadata(root).is_ok_and(|meta| add(&meta))
-    {
-        later.push(root.to_path_buf());
-    }
-    let mounts: Vec<&PathBuf> = mounts.iter().filter(|point| point.starts_with(root)).collect();
-    while let Some(folder) = later.pop() {
-        // Directories stay open while their content is read: a list of all subdirectories could need more memory than the agent has.
-        let mut open: Vec<ReadDir> = std::fs::read_dir(folder).into_iter().collect();
-        while let Some(folder) = open.last_mut() {
-            match folder.next() {
-                Some(Ok(entry)) if mounts.iter().any(|point| **point == entry.path()) => {}
-                Some(Ok(entry)) if entry.metadata().is_ok_and(|meta| add(&meta)) => {
-                    if open.len() < MAX_OPEN {
-                        open.extend(std::fs::read_dir(entry.path()));
-                    } else {
-                        later.push(entry.path());
-                    }
-                }
-                Some(_) => {}
-                None => drop(open.pop()),
-            }
-        }
-    }
-    DiskUsage { bytes: bytes.round() as u64, inodes: inodes.round() as u64 }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -169,34 +123,6 @@ mod tests {
     fn write(path: &Path, kib: usize) {
         std::fs::create_dir_all(path.parent().unwrap()).unwrap();
         std::fs::write(path, vec![1u8; kib << 10]).unwrap();
-    }
-
-    #[test]
-    fn links_are_not_followed_and_count_once() {
-        let dir = tempfile::tempdir().unwrap();
-        let root = dir.path().join("root");
-        write(&dir.path().join("outside"), 1000);
-        write(&root.join("a/b/file"), 100);
-        std::fs::hard_link(root.join("a/b/file"), root.join("again")).unwrap();
-        std::os::unix::fs::symlink(dir.path(), root.join("up")).unwrap();
-        let device = device(&root).unwrap();
-        let usage = tree(&root, device, &[]);
-        assert_eq!(usage.inodes, 5, "three directories, a file and a symbolic link");
-        assert!((100 << 10..500 << 10).contains(&usage.bytes), "{usage:?}");
-        assert_eq!(tree(&root, device + 1, &[]), DiskUsage::default(), "it is another file system");
-        assert_eq!(tree(&root, device, &[root.join("a/b")]).inodes, 4, "a mount point is not read");
-        assert_eq!(tree(&root, device, std::slice::from_ref(&root)), DiskUsage::default());
-    }
-
-    #[test]
-    fn deeply_nested_directories_are_measured() {
-        let dir = tempfile::tempdir().unwrap();
-        let root = dir.path().join("root");
-        let deep: PathBuf = std::iter::repeat_n("d", 3 * MAX_OPEN).collect();
-        write(&root.join(deep).join("file"), 100);
-        let usage = tree(&root, device(&root).unwrap(), &[]);
-        assert_eq!(usage.inodes, 3 * MAX_OPEN as u64 + 2, "the root and the file, too");
-        assert!(usage.bytes >= 100 << 10, "{usage:?}");
     }
 
     #[tokio::test]

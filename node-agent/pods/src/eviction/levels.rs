@@ -52,7 +52,7 @@ fn limited_memory(cgroups: &Cgroups, path: &str) -> Option<Level> {
     Some(Level { available: capacity.saturating_sub(used), capacity })
 }
 
-/// The present levels.
+/// The present levels. Space that was promised to volumes is not available.
 pub(super) fn read(cx: &Context, images: Option<&ImageDisk>) -> Levels {
     let mut out = Levels::new();
     out.extend(memory().map(|level| (Signal::Memory, level)));
@@ -60,6 +60,13 @@ pub(super) fn read(cx: &Context, images: Option<&ImageDisk>) -> Levels {
     out.extend(of_pods.map(|level| (Signal::PodMemory, level)));
     out.extend(disk(&cx.node.data_dir, [Signal::NodeDisk, Signal::NodeInodes]));
     out.extend(images.into_iter().flat_map(|one| disk(&one.path, [Signal::ImageDisk, Signal::ImageInodes])));
+    let shares_disk = images.is_some_and(|images| !images.is_separate);
+    for signal in [Signal::NodeDisk].into_iter().chain(shares_disk.then_some(Signal::ImageDisk)) {
+        let withhold = |level: &mut Level| {
+            level.available = level.available.saturating_sub(cx.volumes.local().withheld())
+        };
+        out.entry(signal).and_modify(withhold);
+    }
     out.extend(pids().map(|level| (Signal::Pids, level)));
     out
 }

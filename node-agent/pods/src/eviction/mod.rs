@@ -1,16 +1,19 @@
 //! Node-pressure eviction: ends pods when the node runs short of memory, disk or process ids, or when they exceed their limits
 //! for disk. The decisions are pure functions in [`crate::eviction::core`].
 
+mod claims;
 pub mod core;
+mod deleted;
 mod disk;
 pub mod images;
 mod levels;
 mod reserve;
 
 use crate::cgroup::usage;
+use crate::disk_usage::DiskUsage;
 use crate::eviction::core::thresholds::{Policy, Threshold};
 use crate::eviction::core::victim::{self, Annotations, Candidate};
-use crate::eviction::core::{ContainerUsage, DiskUsage, Levels, PodUsage, Signal, pressure, storage};
+use crate::eviction::core::{ContainerUsage, Levels, PodUsage, Signal, pressure, storage};
 use crate::eviction::images::ImageCollector;
 use crate::machine::Level;
 use crate::pod::observed::State;
@@ -38,6 +41,8 @@ const END_TIMEOUT: Duration = Duration::from_secs(30);
 const LONGEST_GRACE: i64 = 600;
 /// How long to wait until the containers of terminated pods are removed.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long to look for deleted files that are open.
+const DELETED_TIMEOUT: Duration = Duration::from_secs(5);
 /// Grace period in seconds of pods that have to end at once.
 const IMMEDIATE: i64 = 1;
 
@@ -49,6 +54,7 @@ pub struct Evictor {
     image_disk: Option<ImageDisk>,
     history: pressure::History,
     meter: Meter,
+    search: Option<tokio::task::JoinHandle<HashMap<String, u64>>>,
     /// Evicted pods that still exist: their grace periods in seconds by uid. One that cannot be stopped is not evicted again.
     evicted: HashMap<String, i64>,
 }
@@ -63,6 +69,7 @@ impl Evictor {
             image_disk: None,
             history: pressure::History::default(),
             meter: Meter::default(),
+            search: None,
             evicted: HashMap::new(),
         }
     }
@@ -70,6 +77,7 @@ impl Evictor {
     /// Spawns the tasks, which run until the agent exits.
     pub fn spawn(self) {
         tokio::spawn(reserve::keep(self.pods.clone()));
+        tokio::spawn(claims::enforce(self.pods.clone()));
         tokio::spawn(self.run());
     }
 
@@ -97,6 +105,9 @@ impl Evictor {
         let levels = levels::read(cx, self.image_disk.as_ref());
         let now = SignedDuration::try_from(cx.began.elapsed()).unwrap_or_default();
         let shortages = self.history.update(&self.policy, &levels, now);
+        if shortages.is_empty() {
+            cx.pressure.set_problem(None);
+        }
         cx.pressure.set(self.history.conditions(self.policy.transition, now));
         (levels, shortages)
     }
@@ -163,17 +174,26 @@ impl Evictor {
         level: Level,
         separate: bool,
     ) -> Option<String> {
-        let usage = self.usage(pods, threshold.signal.condition()).await?;
+        let mut usage = self.usage(pods, threshold.signal.condition()).await?;
+        if threshold.signal.condition() == Condition::Disk {
+            let deleted = self.deleted_files(pods).await;
+            for (pod, usage) in pods.iter().zip(&mut usage) {
+                usage.other += DiskUsage { bytes: deleted.get(id(pod).uid).copied().unwrap_or(0), inodes: 0 };
+            }
+        }
         let candidates: Vec<Candidate<'_>> =
             pods.iter().zip(&usage).map(|(pod, usage)| Candidate { pod, usage }).collect();
-        let Some(first) = victim::first(&candidates, threshold.signal, separate) else {
-            tracing::warn!(
-                signal = threshold.signal.as_str(),
-                "a resource runs short, but no pod can be evicted"
-            );
+        let wanted = threshold.least.of(level.capacity);
+        let Some(first) = victim::first(&candidates, threshold.signal, wanted, separate) else {
+            let problem = self.hopeless(threshold);
+            tracing::warn!("{problem}");
+            self.pods.context().api.node_event(Severity::Warning, "EvictionFreesNothing", problem.clone());
+            self.pods.context().pressure.set_problem(Some(problem));
             return None;
         };
-        let message = victim::message(first, threshold, level);
+        let mut message = victim::message(first, threshold, level);
+        message
+            .extend(victim::growing(first.usage, threshold.signal, separate).map(|it| format!("The {it}. ")));
         let annotations = victim::annotations(first, threshold.signal);
         let grace = if threshold.is_hard() { Some(IMMEDIATE) } else { self.policy.max_grace };
         self.evict(first.pod, message, Some(annotations), grace);
@@ -181,16 +201,33 @@ impl Evictor {
         Some(id(first.pod).uid.to_owned())
     }
 
-    /// Evicts a pod: because of its limits, or of a shortage, which the event describes by annotations.
+    /// Why a shortage stays although no pod is evicted.
+    fn hopeless(&self, threshold: &Threshold) -> String {
+        let signal = threshold.signal.as_str();
+        let mut text = format!(
+            "{signal} is below its threshold, but the end of no pod would change that, so none is evicted"
+        );
+        if threshold.signal.condition() == Condition::Disk {
+            text.push_str(": free some space on the node, or move a volume");
+            let largest = self.pods.context().volumes.local().largest();
+            text.extend(largest.map(|it| format!("; the largest is that of claim {}", it.terms.claim)));
+        }
+        text
+    }
+
+    /// The bytes of deleted files that pods have open. One thread looks for them at a time, since a file server may hold it up.
+    async fn deleted_files(&mut self, pods: &[Arc<Pod>]) -> HashMap<String, u64> {
+        let uids: Vec<String> = pods.iter().map(|pod| id(pod).uid.to_owned()).collect();
+        let task =
+            self.search.get_or_insert_with(|| tokio::task::spawn_blocking(move || deleted::by_pod(&uids)));
+        let Ok(found) = tokio::time::timeout(DELETED_TIMEOUT, task).await else { return HashMap::new() };
+        self.search = None;
+        found.unwrap_or_default()
+    }
+
     fn evict(&mut self, pod: &Pod, message: String, shortage: Option<Annotations>, grace: Option<i64>) {
-        let PodId { namespace, name, uid } = id(pod);
-        tracing::warn!(%namespace, %name, %message, "evicting pod");
-        let disruption = shortage.is_some().then(|| message.clone());
-        let annotations = shortage.unwrap_or_default();
-        self.pods.context().api.annotated_warning(pod, EVICTED, message.clone(), annotations);
-        self.evicted.insert(uid.to_owned(), rules::grace_seconds(pod).min(grace.unwrap_or(i64::MAX)));
-        let termination = Termination { reason: EVICTED.into(), message, disruption, grace, discard: true };
-        self.pods.send(uid, Message::Terminate(termination));
+        self.evicted.insert(id(pod).uid.to_owned(), rules::grace_seconds(pod).min(grace.unwrap_or(i64::MAX)));
+        terminate(&self.pods, pod, message, shortage, grace);
     }
 
     /// Removes what no running pod needs. Returns whether that was enough.
@@ -274,12 +311,27 @@ impl Evictor {
                 containers: containers.collect(),
                 volumes: files.volumes,
                 other: files.other,
+                claims: if cx.volumes.local().shares_disk() {
+                    cx.volumes.written_by(uid)
+                } else {
+                    Vec::new()
+                },
                 memory,
                 processes: processes.and_then(|text| text.trim().parse().ok()).unwrap_or(0),
             }
         };
         Some(pods.iter().map(of_pod).collect())
     }
+}
+
+/// Evicts a pod: because of its limits, or of a shortage, which the event describes by annotations.
+fn terminate(pods: &Pods, pod: &Pod, message: String, shortage: Option<Annotations>, grace: Option<i64>) {
+    let PodId { namespace, name, uid } = id(pod);
+    tracing::warn!(%namespace, %name, %message, "evicting pod");
+    let disruption = shortage.is_some().then(|| message.clone());
+    pods.context().api.annotated_warning(pod, EVICTED, message.clone(), shortage.unwrap_or_default());
+    let termination = Termination { reason: EVICTED.into(), message, disruption, grace, discard: true };
+    pods.send(uid, Message::Terminate(termination));
 }
 
 fn container_usage(name: &str, stats: Option<&cri::ContainerStats>, logs: DiskUsage) -> ContainerUsage {

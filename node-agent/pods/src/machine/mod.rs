@@ -75,6 +75,15 @@ pub struct Level {
     pub capacity: u64,
 }
 
+impl Level {
+    /// The bytes of the file system with this path.
+    pub(crate) fn of_disk(path: &std::path::Path) -> std::io::Result<Self> {
+        let found = nix::sys::statvfs::statvfs(path)?;
+        let bytes = |blocks: u64| blocks.saturating_mul(found.fragment_size());
+        Ok(Self { available: bytes(found.blocks_available()), capacity: bytes(found.blocks()) })
+    }
+}
+
 fn number(path: &str) -> Option<u64> {
     std::fs::read_to_string(path).ok()?.trim().parse().ok()
 }

@@ -4,7 +4,7 @@ use super::rates::{Count, Rate, Rates};
 use super::traffic::{self, InterfaceTraffic, NodeInterface};
 use super::{system_containers, volume_stats};
 use crate::cgroup::usage::{self, Usage};
-use crate::eviction::core::DiskUsage;
+use crate::disk_usage::DiskUsage;
 use crate::pod::observed::State;
 use crate::pod::sandbox::{self, PodId, id};
 use crate::volumes::VolumeUsage;

@@ -3,7 +3,7 @@
 use super::stats::Stats;
 use crate::cgroup::Cgroups;
 use crate::cgroup::usage::number;
-use crate::eviction::core::DiskUsage;
+use crate::disk_usage::DiskUsage;
 use crate::machine::pids;
 use crate::workers::context::Context;
 use k8s_cri::v1 as cri;

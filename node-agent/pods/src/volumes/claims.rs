@@ -2,8 +2,9 @@
 
 use super::attach::{Group, attach, path};
 use super::csi::PodVolume;
+use super::local::Filling;
 use super::{Volumes, device_links};
-use crate::pod::admit::NodeView;
+use crate::pod::admit::{NodeView, is_critical};
 use crate::pod::sandbox::id;
 use crate::volumes::core::csi::layout;
 use crate::volumes::core::persistent::{ClaimReference, ClaimedVolume, PersistentVolume, Source, check_mode};
@@ -57,6 +58,11 @@ impl Volumes {
         }
         let volume = self.resolve(pod, v, &reference).await.map_err(ClaimError::Unusable)?;
         let claimed = self.claimed(uid, &reference, &volume);
+        let is_stopped =
+            |filling: &Filling| filling.is_over_limit() && !claimed.read_only && !is_critical(pod);
+        if let Some(filling) = self.local.filling(&volume.name).filter(is_stopped) {
+            return Err(ClaimError::Failed(filling.to_string()));
+        }
         // The scheduler has checked this too, but not for pods that name their node.
         if volume.is_exclusive && !self.claims.reserve(uid, &v.name, &claimed).map_err(unrecorded)? {
             return Err(ClaimError::Failed(IN_USE.into()));

@@ -39,6 +39,7 @@ pub use directory::create_pods_directory;
 pub(crate) use directory::mounts_below;
 use directory::{empty_dir, host_path, is_mount_point, set_ownership, tmpfs, unmount_below};
 use k8s_openapi::api::core::v1::{Container, Pod, Volume};
+use local::{Filling, Ledger};
 use parking_lot::Mutex;
 pub use propagation::make_shared;
 use records::Records;
@@ -111,6 +112,7 @@ pub struct Volumes {
     trust_bundles: TrustBundles,
     certificates: Certificates,
     claims: Records,
+    local: Ledger,
     measurements: Measurements,
     drivers: Drivers,
     turns: Turns,
@@ -158,6 +160,7 @@ impl Volumes {
         let claims = Records::open(&node.data_dir.join("pods"));
         Self {
             api,
+            local: Ledger::none(&node.data_dir),
             node,
             tokens: Arc::default(),
             trust_bundles: TrustBundles::default(),
@@ -171,6 +174,23 @@ impl Volumes {
             sizes: Sizes::default(),
             refreshes: Arc::new(Semaphore::new(REFRESHES)),
         }
+    }
+
+    /// With the volumes that Skep makes on this node.
+    #[must_use]
+    pub fn with_local(self, local: Ledger) -> Self {
+        Self { local, ..self }
+    }
+
+    /// The volumes that Skep makes on this node.
+    pub fn local(&self) -> &Ledger {
+        &self.local
+    }
+
+    /// Those of them to which a pod may write.
+    pub(crate) fn written_by(&self, uid: &str) -> Vec<Filling> {
+        let writable = self.claims.of_pod(uid).into_iter().filter(|(_, claimed)| !claimed.read_only);
+        writable.filter_map(|(_, claimed)| self.local.filling(&claimed.volume)).collect()
     }
 
     /// The CSI drivers that mount volumes. Those that register are added here.

@@ -79,6 +79,16 @@ impl Records {
         all.values().flat_map(|record| record.volumes.values()).any(|one| one.volume == persistent_volume)
     }
 
+    /// The PersistentVolumes that are set up for any pod.
+    pub(super) fn persistent_volumes(&self) -> BTreeSet<String> {
+        self.all
+            .lock()
+            .values()
+            .flat_map(|record| record.volumes.values())
+            .map(|one| one.volume.clone())
+            .collect()
+    }
+
     /// The same CSI volume of other pods, or of other volumes of this pod, as far as its driver has mounted it.
     pub(super) fn mounted_for_others(
         &self,

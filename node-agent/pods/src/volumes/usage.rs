@@ -1,6 +1,7 @@
 //! How full the volumes of claims are.
 
 use super::Volumes;
+use super::local::Filling;
 use futures::future::join_all;
 use nix::sys::statvfs::statvfs;
 use parking_lot::Mutex;
@@ -98,6 +99,17 @@ fn measure(path: &Path) -> Option<VolumeUsage> {
     })
 }
 
+/// The usage of a volume that is a directory on a disk.
+fn part(disk: &VolumeUsage, Filling { terms, used, .. }: &Filling) -> VolumeUsage {
+    VolumeUsage {
+        capacity: terms.size,
+        available: terms.size.saturating_sub(used.bytes).min(disk.available),
+        used: used.bytes,
+        inodes: disk.inodes_free.saturating_add(used.inodes),
+        ..disk.clone()
+    }
+}
+
 impl Volumes {
     /// Usage of the volumes of a pod's claims.
     pub async fn usage(&self, uid: &str) -> Vec<VolumeUsage> {
@@ -106,7 +118,14 @@ impl Volumes {
         let measured = present.map(|(name, claimed)| async move {
             let usage = match &claimed.csi {
                 Some(record) => self.csi_usage(&claimed, record).await?,
-                None => self.measurements.read(claimed.path.clone()).await?,
+                None => {
+                    let of_disk = self.measurements.read(claimed.path.clone()).await?;
+                    match self.local.filling(&claimed.volume) {
+                        Some(filling) => part(&of_disk, &filling),
+                        None if self.local.has(&claimed.volume) => return None,
+                        None => of_disk,
+                    }
+                }
             };
             Some(VolumeUsage { name, claim: claimed.claim, ..usage })
         });

@@ -1,6 +1,7 @@
 //! CSIStorageCapacities of nodes with local volumes, by which the scheduler finds nodes with enough space. Pure: no clock or I/O.
 
 use super::model::Node;
+use super::terms::overcommits;
 use serde_json::{Value, json};
 use skep_object::json::text;
 use skep_object::validation::resources::quantity;
@@ -28,7 +29,11 @@ pub(super) fn node_uid(name: &str) -> &str {
     name.rsplit_once('.').map_or("", |(_, uid)| uid)
 }
 
-fn capacity(node: &Node, class: &str, free: &str) -> Value {
+/// The capacity for a class that allows claims of any size.
+const UNLIMITED: &str = "1Ei";
+
+fn capacity(node: &Node, class: &Value, free: &str) -> Value {
+    let (class, free) = (text(class, "/metadata/name"), if overcommits(class) { UNLIMITED } else { free });
     json!({
         "apiVersion": "storage.k8s.io/v1", "kind": "CSIStorageCapacity",
         "metadata": {
@@ -42,7 +47,7 @@ fn capacity(node: &Node, class: &str, free: &str) -> Value {
 }
 
 /// The changes after which there is one object for each of the StorageClasses, and none if the node has no local volumes.
-pub(super) fn changes(node: &Node, classes: &[String], present: &[Value]) -> Vec<Change> {
+pub(super) fn changes(node: &Node, classes: &[Value], present: &[Value]) -> Vec<Change> {
     let wanted: Vec<Value> = match &node.directory {
         Some(directory) => classes.iter().map(|class| capacity(node, class, &directory.free)).collect(),
         None => Vec::new(),
@@ -77,7 +82,11 @@ mod tests {
     use skep_object::local_volumes::{LocalVolumes, Requests};
 
     fn node(free: Option<&str>) -> Node {
-        let directory = free.map(|free| LocalVolumes { path: "/v".to_owned(), free: free.to_owned() });
+        let directory = free.map(|free| LocalVolumes {
+            path: "/v".to_owned(),
+            free: free.to_owned(),
+            ..LocalVolumes::default()
+        });
         Node {
             name: "n1".to_owned(),
             uid: "u1".to_owned(),
@@ -97,7 +106,7 @@ mod tests {
 
     #[test]
     fn each_class_has_the_free_space_of_the_node() {
-        let classes = ["skep-local".to_owned(), "kept".to_owned()];
+        let classes = ["skep-local", "kept"].map(|name| json!({"metadata": {"name": name}}));
         let first = created(changes(&node(Some("83Gi")), &classes, &[]));
         assert_eq!(first.len(), 2);
         assert_eq!(first[0]["metadata"]["name"], "skep-local.u1");
@@ -110,11 +119,13 @@ mod tests {
         let mut smaller = first[0].clone();
         smaller["capacity"] = "80Gi".into();
         assert_eq!(less, [Change::Update(smaller), Change::Delete("kept.u1".to_owned())]);
+        let generous = [json!({"metadata": {"name": "any"}, "parameters": {"allowOvercommit": "true"}})];
+        assert_eq!(created(changes(&node(Some("0")), &generous, &[]))[0]["capacity"], UNLIMITED);
     }
 
     #[test]
     fn nodes_without_local_volumes_have_no_capacity() {
-        let classes = ["skep-local".to_owned()];
+        let classes = [json!({"metadata": {"name": "skep-local"}})];
         let mut present = created(changes(&node(Some("1Gi")), &classes, &[]));
         let mut other = present[0].clone();
         other["metadata"]["name"] = "skep-local.u2".into();

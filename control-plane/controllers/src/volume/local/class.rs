@@ -22,6 +22,7 @@ fn storage_class(others: &[Arc<Object>]) -> Value {
     let mut class = json!({
         "apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": NAME},
         "provisioner": local_volumes::PROVISIONER, "volumeBindingMode": "WaitForFirstConsumer", "reclaimPolicy": "Delete",
+        "allowVolumeExpansion": true,
     });
     if newest_marked(others, DEFAULT_STORAGE_CLASS).is_none() {
         class["metadata"]["annotations"] = json!({DEFAULT_STORAGE_CLASS[0]: "true"});
@@ -33,6 +34,21 @@ fn storage_class(others: &[Arc<Object>]) -> Value {
 pub(super) async fn create(client: &Arc<dyn Client>, present: &Informer) {
     while let Err(status) = create_once(client, present).await {
         tracing::debug!(%status, "cannot create the StorageClass {NAME}; trying again");
+        tokio::time::sleep(RETRY).await;
+    }
+}
+
+/// Lets the claims of a stored class of this name grow, unless the class says otherwise.
+pub(super) async fn allow_growth(client: &Arc<dyn Client>, present: &Informer) {
+    let is_silent =
+        |class: &Arc<Object>| super::is_own_class(class) && class.value()["allowVolumeExpansion"].is_null();
+    while let Some(class) = present.get("", NAME).filter(is_silent) {
+        let patch = json!({"metadata": {"resourceVersion": class.revision().to_string()}, "allowVolumeExpansion": true});
+        if let Err(status) =
+            client.patch(&STORAGE_CLASSES.object(NAME), &Patch::Merge(patch), &WriteOptions::default()).await
+        {
+            tracing::debug!(%status, "cannot change the StorageClass {NAME}; trying again");
+        }
         tokio::time::sleep(RETRY).await;
     }
 }

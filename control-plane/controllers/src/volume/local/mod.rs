@@ -5,13 +5,16 @@ mod capacity;
 mod class;
 mod model;
 mod plan;
+mod terms;
 #[cfg(test)]
 mod tests;
 
 use crate::Context;
 use crate::runtime::{CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, enqueue, work};
 use jiff::Timestamp;
-use model::{Claim, Node, has_finalizer, is_elsewhere, node_of_claim, node_of_volume, without_finalizer};
+use model::{
+    Claim, Node, Volume, has_finalizer, is_elsewhere, node_of_claim, node_of_volume, without_finalizer,
+};
 use parking_lot::Mutex;
 use plan::{Action, Progress, RETRY_SECONDS, discarded, plan, without_node};
 use serde_json::{Value, json};
@@ -26,7 +29,7 @@ use skep_object::{Object, Status};
 use skep_views::collections::{
     CSI_STORAGE_CAPACITIES, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, STORAGE_CLASSES,
 };
-use skep_views::{PersistentVolume, StorageClass, View};
+use skep_views::{PersistentVolume, PersistentVolumeClaim, StorageClass, View};
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
@@ -105,7 +108,7 @@ impl Controller {
     }
 
     /// The claims and volumes of a node.
-    fn objects_of(&self, node: &str) -> (Vec<Claim>, Vec<Value>) {
+    fn objects_of(&self, node: &str) -> (Vec<Claim>, Vec<Volume>) {
         let index = self.index.lock();
         let entries = index.range((node.to_owned(), Key::new("", ""))..).take_while(|(of, _)| of == node);
         let keys: Vec<Key> = entries.map(|(_, key)| key.clone()).collect();
@@ -119,7 +122,16 @@ impl Controller {
             let class = self.classes.get("", class_of(&tree)).map(|class| class.value());
             Some(Claim { tree, class })
         };
-        let volume = |key: &Key| Some(self.volumes.informer.get("", &key.name)?.value());
+        let volume = |key: &Key| {
+            let tree = self.volumes.informer.get("", &key.name)?.value();
+            let of = reference("PersistentVolumeClaim", &tree["spec"]["claimRef"]);
+            let claim = self
+                .claims
+                .informer
+                .get(&of.namespace, &of.name)
+                .filter(|claim| *claim.meta().uid == *of.uid);
+            Some(Volume { tree, claim: claim.map(|claim| claim.value()) })
+        };
         (of_claims.iter().filter_map(claim).collect(), of_volumes.iter().filter_map(volume).collect())
     }
 
@@ -130,10 +142,16 @@ impl Controller {
             return Ok(Some(CACHE_RETRY));
         }
         let (waiting, mut present) = self.objects_of(name);
+        let now = Timestamp::now();
+        let ends =
+            present.iter().filter_map(|volume| terms::kept_until(&volume.tree)).filter(|end| *end > now);
+        // The clock may jump.
+        let retry = Duration::from_secs(RETRY_SECONDS.into());
+        let next_end = ends.min().map(|end| end.duration_since(now).unsigned_abs().min(retry));
         let Some(object) = self.nodes.informer.get("", name) else {
             self.progress.lock().remove(name);
-            self.carry_out(&key, without_node(name, &waiting, &present)).await?;
-            return Ok(None);
+            self.carry_out(&key, without_node(name, &waiting, &present, now)).await?;
+            return Ok(next_end);
         };
         let node = Node::read(&object);
         let progress = self.progress.lock().get(name).cloned().unwrap_or_default().of(&node);
@@ -141,9 +159,9 @@ impl Controller {
             // Only the API server knows whether there is a volume, and data must not be lost.
             let found =
                 self.client.find(&PERSISTENT_VOLUMES.object(volume)).await?.map(|volume| volume.value());
-            present.extend(found.filter(|volume| !is_elsewhere(volume, &node)));
+            present.extend(found.filter(|volume| !is_elsewhere(volume, &node)).map(Volume::from));
         }
-        let plan = plan(&node, &waiting, &present, &progress, Timestamp::now());
+        let plan = plan(&node, &waiting, &present, &progress, now);
         if plan.requests != node.requests {
             // The node changes the annotation as well, so the version that was read is a precondition.
             let requests = (!plan.requests.is_empty()).then(|| render_requests(&plan.requests));
@@ -160,7 +178,7 @@ impl Controller {
         // Also after a failure, which may concern a single volume.
         self.publish_capacity(&key, &node).await?;
         done?;
-        Ok(has_problems.then(|| Duration::from_secs(RETRY_SECONDS.into())))
+        Ok(next_end.or(has_problems.then_some(retry)))
     }
 
     /// Carries out all actions, and returns the first error.
@@ -202,6 +220,25 @@ impl Controller {
                     _ => {}
                 }
             }
+            Action::Purge(volume) => {
+                let revision = text(&volume, "/metadata/resourceVersion").parse().ok();
+                let unchanged = DeleteOptions { revision, ..DeleteOptions::default() };
+                let target = PERSISTENT_VOLUMES.object(text(&volume, "/metadata/name"));
+                self.client.delete(&target, &unchanged).await?;
+            }
+            Action::ShowCapacity(claim, capacity) => {
+                let about = reference("PersistentVolumeClaim", &claim["metadata"]);
+                let patch =
+                    json!({"metadata": {"uid": about.uid}, "status": {"capacity": {"storage": capacity}}});
+                let target = PERSISTENT_VOLUME_CLAIMS.item(&about.namespace, &about.name).sub("status");
+                let written = self.client.patch(&target, &Patch::Merge(patch), &options).await?;
+                self.claims.wrote(key, &written);
+                self.events.normal(&about, "VolumeResizeSuccessful", "Resize volume succeeded");
+            }
+            Action::ReportGrowth(claim, why) => {
+                let about = reference("PersistentVolumeClaim", &claim["metadata"]);
+                self.events.warning(&about, "VolumeResizeFailed", why);
+            }
             Action::Reschedule(claim) => {
                 let (namespace, name) = (text(&claim, "/metadata/namespace"), text(&claim, "/metadata/name"));
                 let patch = json!({"metadata": {
@@ -233,7 +270,7 @@ impl Controller {
 
     async fn publish_capacity(&self, key: &Key, node: &Node) -> Result<(), Status> {
         let own = self.classes.filter(is_own_class);
-        let own: Vec<String> = own.iter().map(|class| class.meta().name.to_string()).collect();
+        let own: Vec<Value> = own.iter().map(|class| class.value()).collect();
         let present = self.capacities.informer.indexed(capacity::NAMESPACE, &BY_NODE, ("", &node.uid));
         let present: Vec<Value> = present.iter().map(|object| object.value()).collect();
         let (all, options) = (CSI_STORAGE_CAPACITIES.within(capacity::NAMESPACE), WriteOptions::default());
@@ -308,8 +345,16 @@ async fn run(controller: Arc<Controller>, creates_class: bool) {
     }
     let queue = Queue::default();
     follow(&claims.informer, &controller.index, &queue, node_of_claim);
-    follow(&volumes.informer, &controller.index, &queue, |volume| {
-        node_of_volume(&PersistentVolume::of(volume).metadata.annotated_tree()).map(str::to_owned)
+    let node_of: fn(&Object) -> Option<String> =
+        |volume| node_of_volume(&PersistentVolume::of(volume).metadata.annotated_tree()).map(str::to_owned);
+    follow(&volumes.informer, &controller.index, &queue, node_of);
+    let of_claims = volumes.informer.clone();
+    enqueue(&claims.informer, &queue, move |change| {
+        let volume = change
+            .new
+            .as_ref()
+            .and_then(|claim| of_claims.get("", &PersistentVolumeClaim::of(claim).spec.volume_name));
+        volume.and_then(|volume| node_of(&volume)).map(|node| Key::new("", &node)).into_iter().collect()
     });
     watch_nodes(&controller, &queue);
     let worker = controller.clone();
@@ -317,7 +362,9 @@ async fn run(controller: Arc<Controller>, creates_class: bool) {
         let controller = worker.clone();
         async move { controller.reconcile(&key.name).await }
     });
-    if creates_class {
-        class::create(&controller.client, classes).await;
-    }
+    tokio::join!(class::allow_growth(&controller.client, classes), async {
+        if creates_class {
+            class::create(&controller.client, classes).await;
+        }
+    });
 }

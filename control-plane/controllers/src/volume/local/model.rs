@@ -1,17 +1,16 @@
 //! Nodes, claims and volumes as the plan sees them; pure functions.
 
+use super::terms;
 use crate::volume::plan::PROVISIONER;
 use serde_json::{Value, json};
 use skep_object::json::{annotation, list, text, texts};
-use skep_object::local_volumes::{self, LocalVolumes, Requests, read_requests};
-use skep_object::validation::resources::quantity;
+use skep_object::local_volumes::{self, LocalVolumes, NODE, Requests, Terms, read_requests};
+use skep_object::quantity::QuantityFormat;
 use skep_object::volume::class_of;
 use skep_object::well_known::{HOSTNAME, PROVISIONED_BY, SELECTED_NODE};
 use skep_object::{Object, Quantity};
 use skep_views::{PersistentVolumeClaim, View};
 
-/// Annotation of a PersistentVolume: the name of the node that has its directory.
-const NODE: &str = "skep.dev/local-volume-node";
 /// Keeps a PersistentVolume until its directory is deleted. The name is that of external provisioners.
 const FINALIZER: &str = "external-provisioner.volume.kubernetes.io/finalizer";
 /// Access modes for which a directory of one node is enough.
@@ -78,6 +77,43 @@ pub(super) fn path_in(directory: &LocalVolumes, name: &str) -> String {
     format!("{}/{name}", directory.path.trim_end_matches('/'))
 }
 
+/// A number of bytes as a quantity.
+pub(super) fn size_text(bytes: u64) -> String {
+    Quantity::new(bytes.try_into().unwrap_or(i64::MAX), QuantityFormat::BinarySi).to_string()
+}
+
+/// Why a directory has no room for a volume that has `present` bytes to get these terms.
+pub(super) fn lack_of_space(
+    node: &str,
+    directory: &LocalVolumes,
+    terms: &Terms,
+    present: u64,
+) -> Option<String> {
+    let free = Quantity::parse(&directory.free).unwrap_or_default();
+    let more = terms.size.saturating_sub(present);
+    (terms.is_promised && more > free.value().try_into().unwrap_or(0)).then(|| {
+        format!(
+            "node {node} has only {free} left for local volumes below {}, and the claim requests {}{}: free some space, or request less",
+            directory.path,
+            size_text(more),
+            if present == 0 { "" } else { " more" }
+        )
+    })
+}
+
+/// A PersistentVolume, with the claim that it is bound to.
+#[derive(Clone, Debug)]
+pub(super) struct Volume {
+    pub(super) tree: Value,
+    pub(super) claim: Option<Value>,
+}
+
+impl From<Value> for Volume {
+    fn from(tree: Value) -> Self {
+        Volume { tree, claim: None }
+    }
+}
+
 /// A claim that needs a volume, with its StorageClass if that exists.
 #[derive(Clone, Debug)]
 pub(super) struct Claim {
@@ -91,8 +127,9 @@ impl Claim {
         format!("pvc-{}", text(&self.tree, "/metadata/uid"))
     }
 
-    fn size(&self) -> Quantity {
-        quantity(self.tree.pointer("/spec/resources/requests/storage")).unwrap_or_default()
+    /// What its volume gets.
+    pub(super) fn terms(&self) -> Terms {
+        terms::of_claim(&self.tree, self.class.as_ref().unwrap_or(&Value::Null))
     }
 
     /// Why no node can make a volume for the claim, and what to change.
@@ -109,6 +146,9 @@ impl Claim {
                  WaitForFirstConsumer",
                 text(class, "/metadata/name")
             ));
+        }
+        if let Some(why) = terms::wrong_parameter(class) {
+            return Some(why);
         }
         if text(&self.tree, "/spec/volumeMode") == "Block" {
             return Some(
@@ -134,19 +174,6 @@ impl Claim {
         ))
     }
 
-    /// Why this directory has no room for the volume.
-    pub(super) fn lack_of_space(&self, node: &str, directory: &LocalVolumes) -> Option<String> {
-        let free = Quantity::parse(&directory.free).unwrap_or_default();
-        (self.size() > free).then(|| {
-            format!(
-                "node {node} has only {free} left for local volumes below {}, and the claim requests {}: free some space, or \
-                 request less",
-                directory.path,
-                self.size()
-            )
-        })
-    }
-
     /// The PersistentVolume for a directory that the node has made.
     pub(super) fn volume(&self, node: &Node, directory: &LocalVolumes) -> Value {
         let (claim, name) = (&self.tree, self.volume_name());
@@ -156,12 +183,12 @@ impl Claim {
             policy => policy,
         };
         let here = json!({"key": HOSTNAME, "operator": "In", "values": [node.hostname]});
+        let mut annotations = terms::annotations(claim, class);
+        annotations.insert(PROVISIONED_BY.to_owned(), local_volumes::PROVISIONER.into());
+        annotations.insert(NODE.to_owned(), node.name.clone().into());
         let mut volume = json!({
             "apiVersion": "v1", "kind": "PersistentVolume",
-            "metadata": {
-                "name": name,
-                "annotations": {PROVISIONED_BY: local_volumes::PROVISIONER, NODE: node.name},
-            },
+            "metadata": {"name": name, "annotations": annotations},
             "spec": {
                 "storageClassName": class_of(claim),
                 "capacity": {"storage": claim.pointer("/spec/resources/requests/storage")},
@@ -188,21 +215,31 @@ fn deletes_data(volume: &Value) -> bool {
     text(volume, "/spec/persistentVolumeReclaimPolicy") == "Delete"
 }
 
-/// Whether the data of a volume shall be deleted: its claim is gone, or it never had one and is being deleted.
+fn is_deleting(volume: &Value) -> bool {
+    !text(volume, "/metadata/deletionTimestamp").is_empty()
+}
+
+/// Whether the data of a volume is kept only for a while, because its claim is gone. A reference without a UID reserves it for a new one.
 pub(super) fn is_released(volume: &Value) -> bool {
-    let deleting = !text(volume, "/metadata/deletionTimestamp").is_empty();
-    let phase = text(volume, "/status/phase");
     node_of_volume(volume).is_some()
         && deletes_data(volume)
-        && (phase == "Released" || (deleting && phase == "Available"))
+        && text(volume, "/status/phase") == "Released"
+        && !text(volume, "/spec/claimRef/uid").is_empty()
+}
+
+/// Whether the data of a volume shall be deleted now: it has no claim, and is being deleted.
+pub(super) fn is_purged(volume: &Value) -> bool {
+    node_of_volume(volume).is_some()
+        && deletes_data(volume)
+        && is_deleting(volume)
+        && matches!(text(volume, "/status/phase"), "Released" | "Available")
 }
 
 /// The volume with the finalizer if its data is deleted with it, or without it if the data stays; `None` if nothing changes.
 pub(super) fn with_finalizer(volume: &Value) -> Option<Value> {
-    let deleting = !text(volume, "/metadata/deletionTimestamp").is_empty();
     let (needs, has) = (deletes_data(volume), has_finalizer(volume));
     // None can be added to an object that is being deleted, and nobody would remove that of another provisioner's volume.
-    if needs == has || (needs && (deleting || node_of_volume(volume).is_none())) {
+    if needs == has || (needs && (is_deleting(volume) || node_of_volume(volume).is_none())) {
         return None;
     }
     if has {

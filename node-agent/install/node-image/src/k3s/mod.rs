@@ -97,7 +97,10 @@ pub(super) fn server(paths: &Paths, flags: &Flags) -> Result<()> {
     let settings = Settings::of_machine(paths)?;
     if settings.text_or_default("local-volumes") == "true" {
         let provisioner = skep_object::local_volumes::PROVISIONER;
-        let class = json!({"metadata": {"name": "local-path"}, "provisioner": provisioner, "volumeBindingMode": "WaitForFirstConsumer"});
+        let class = json!({
+            "metadata": {"name": "local-path"}, "provisioner": provisioner, "volumeBindingMode": "WaitForFirstConsumer",
+            "allowVolumeExpansion": true, "parameters": skep_object::local_volumes::without_sizes(),
+        });
         create(paths, "/apis/storage.k8s.io/v1/storageclasses", &class)?;
     }
     if settings.text_or_default("gateway") == "true" {

@@ -6,10 +6,11 @@ pub mod storage;
 pub mod thresholds;
 pub mod victim;
 
+use crate::disk_usage::{DiskUsage, sum};
 use crate::machine::Level;
 use crate::pressure::Condition;
+use crate::volumes::local::Filling;
 use std::collections::BTreeMap;
-use std::ops::AddAssign;
 
 /// A resource of the node that can run short, in the order in which shortages are handled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -71,22 +72,6 @@ impl Signal {
 /// Current levels; without those that cannot be read.
 pub type Levels = BTreeMap<Signal, Level>;
 
-/// Usage of a file system.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct DiskUsage {
-    /// Bytes.
-    pub bytes: u64,
-    /// Inodes.
-    pub inodes: u64,
-}
-
-impl AddAssign for DiskUsage {
-    fn add_assign(&mut self, other: Self) {
-        self.bytes = self.bytes.saturating_add(other.bytes);
-        self.inodes = self.inodes.saturating_add(other.inodes);
-    }
-}
-
 /// What a container uses.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ContainerUsage {
@@ -109,6 +94,8 @@ pub struct PodUsage {
     pub volumes: BTreeMap<String, DiskUsage>,
     /// Other files in the pod's directory, such as its `/etc/hosts`.
     pub other: DiskUsage,
+    /// The local volumes on the node's disk to which it may write.
+    pub claims: Vec<Filling>,
     /// Working set in bytes.
     pub memory: u64,
     /// Number of processes and threads.
@@ -130,11 +117,4 @@ impl PodUsage {
     fn disk(&self) -> DiskUsage {
         sum([self.layers(), self.files()])
     }
-}
-
-/// The total of several parts.
-pub fn sum(parts: impl IntoIterator<Item = DiskUsage>) -> DiskUsage {
-    let mut out = DiskUsage::default();
-    parts.into_iter().for_each(|part| out += part);
-    out
 }

@@ -13,6 +13,8 @@ pub enum Amount {
     Fixed(u64),
     /// A share of the capacity, from 0 to 1.
     Share(f64),
+    /// A share, but at most this number: `10%:10Gi`.
+    Capped(f64, u64),
 }
 
 impl Amount {
@@ -21,6 +23,7 @@ impl Amount {
         match self {
             Self::Fixed(amount) => amount,
             Self::Share(share) => (capacity as f64 * share) as u64,
+            Self::Capped(share, most) => Self::Share(share).of(capacity).min(most),
         }
     }
 }
@@ -29,6 +32,12 @@ impl FromStr for Amount {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
+        if let Some((share, most)) = text.split_once(':') {
+            return match (share.parse()?, most.parse()?) {
+                (Self::Share(share), Self::Fixed(most)) => Ok(Self::Capped(share, most)),
+                _ => Err(format!("{text:?} is no share with its largest amount, such as 10%:10Gi")),
+            };
+        }
         if let Some(percent) = text.strip_suffix('%') {
             let percent = percent.parse::<f64>().ok().filter(|percent| (0.0..=100.0).contains(percent));
             let percent = percent.ok_or_else(|| format!("{text:?} is not from 0% to 100%"))?;
@@ -228,6 +237,12 @@ mod tests {
     }
 
     #[test]
+    fn a_share_can_have_a_largest_amount() {
+        let all = policy("nodefs.available<10%:10Gi", "", "", "").unwrap();
+        assert_eq!([20, 100, 2000].map(|size| all.reserved(Signal::NodeDisk, size << 30) >> 30), [2, 10, 10]);
+    }
+
+    #[test]
     fn hard_thresholds_for_memory_apply_to_all_pods_together() {
         let policy = policy(
             "memory.available<100,nodefs.available<10%",
@@ -267,6 +282,7 @@ mod tests {
             ("memory.available<1Gi,memory.available<2Gi", "twice"),
             ("memory.available<-1", "no amount"),
             ("memory.available<0", "0%"),
+            ("memory.available<1Gi:10%", "such as 10%:10Gi"),
             ("memory.available<101%", "100%"),
             ("memory.available<NaN%", "100%"),
         ] {

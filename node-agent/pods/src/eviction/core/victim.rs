@@ -5,6 +5,7 @@ use super::{ContainerUsage, PodUsage, Signal};
 use crate::machine::Level;
 use crate::pod::admit::{is_critical, requests};
 use crate::pressure::Condition;
+use crate::volumes::local::Filling;
 use k8s_openapi::api::core::v1::{Pod, ResourceRequirements};
 use skep_object::Quantity;
 use skep_object::quantity::QuantityFormat;
@@ -38,9 +39,17 @@ fn used(usage: &PodUsage, signal: Signal, separate: bool) -> u64 {
 }
 
 /// The pod to evict first: one that uses more than it requested, then the one with the lowest priority, then the one that
-/// uses most beyond its request. Process ids have no requests. Critical pods stay. For memory and process ids, pods that use none
-/// stay, too, or whose usage is unknown; on a disk, the end of any pod may free its images.
-pub fn first<'a>(pods: &[Candidate<'a>], signal: Signal, separate: bool) -> Option<Candidate<'a>> {
+/// uses most beyond its request. Process ids have no requests. Critical pods stay, and so do those whose end would free next to nothing
+/// of the `wanted` amount.
+///
+/// The data of a volume stays when its pod ends, but stops growing. So a pod whose volume grows beyond its size comes before all others,
+/// and one whose volume grows into space that was not promised comes after them.
+pub fn first<'a>(
+    pods: &[Candidate<'a>],
+    signal: Signal,
+    wanted: u64,
+    separate: bool,
+) -> Option<Candidate<'a>> {
     let rank = |one: &&Candidate<'a>| {
         let asked = if signal == Signal::Pids {
             i64::MAX
@@ -51,9 +60,22 @@ pub fn first<'a>(pods: &[Candidate<'a>], signal: Signal, separate: bool) -> Opti
         let priority = one.pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0);
         (used <= asked, priority, Reverse(used.saturating_sub(asked)))
     };
-    let frees =
-        |one: &&Candidate<'a>| signal.condition() == Condition::Disk || used(one.usage, signal, separate) > 0;
-    pods.iter().filter(|one| !is_critical(one.pod)).filter(frees).min_by_key(rank).copied()
+    let least = if signal.condition() == Condition::Disk { wanted / 100 } else { 0 };
+    let frees = |one: &&Candidate<'a>| used(one.usage, signal, separate) > least;
+    let all = || pods.iter().filter(|one| !is_critical(one.pod));
+    let writer = all()
+        .filter_map(|one| Some((one, growing(one.usage, signal, separate)?.excess())))
+        .max_by_key(|it| it.1);
+    let above = writer.filter(|(_, excess)| *excess > 0).map(|(one, _)| one);
+    above.or_else(|| all().filter(frees).min_by_key(rank)).or(writer.map(|(one, _)| one)).copied()
+}
+
+/// The volume of a pod that takes space of the full disk beyond what it was promised.
+pub fn growing(usage: &PodUsage, signal: Signal, separate: bool) -> Option<&Filling> {
+    let is_their_disk = signal == Signal::NodeDisk || signal == Signal::ImageDisk && !separate;
+    let takes =
+        |one: &&Filling| is_their_disk && one.is_growing && (one.excess() > 0 || !one.terms.is_promised);
+    usage.claims.iter().filter(takes).max_by_key(|one| (one.excess(), one.used.bytes))
 }
 
 fn binary(amount: u64) -> Quantity {
@@ -160,7 +182,7 @@ mod tests {
     fn order(pods: &[(Pod, PodUsage)], signal: Signal, separate: bool) -> Vec<String> {
         let mut left: Vec<Candidate<'_>> = pods.iter().map(|(pod, usage)| Candidate { pod, usage }).collect();
         let mut out = Vec::new();
-        while let Some(next) = first(&left, signal, separate) {
+        while let Some(next) = first(&left, signal, 1000, separate) {
             left.retain(|one| one.pod.metadata.name != next.pod.metadata.name);
             out.extend(next.pod.metadata.name.clone());
         }
@@ -181,11 +203,32 @@ mod tests {
     }
 
     #[test]
-    fn pods_of_unknown_usage_are_only_evicted_for_disk_space() {
+    fn pods_of_unknown_usage_are_not_evicted() {
         let all = [(pod("unknown", -5, json!({})), memory(0)), (pod("known", 0, json!({})), memory(1))];
         assert_eq!(order(&all, Signal::Memory, false), ["known"]);
         assert_eq!(order(&all, Signal::Pids, false), ["known"]);
-        assert_eq!(order(&all, Signal::ImageDisk, false), ["unknown", "known"]);
+    }
+
+    #[test]
+    fn pods_are_evicted_for_a_disk_only_if_that_frees_space_or_stops_a_volume() {
+        let files = |bytes| PodUsage { other: DiskUsage { bytes, inodes: 1 }, ..PodUsage::default() };
+        let writer = |mib: u64, is_promised, is_growing| {
+            let terms =
+                skep_object::local_volumes::Terms { size: 10 << 20, is_promised, ..Default::default() };
+            let used = DiskUsage { bytes: mib << 20, inodes: 1 };
+            PodUsage { claims: vec![Filling { volume: "v".into(), terms, used, is_growing }], ..files(0) }
+        };
+        let all = [
+            (pod("innocent", -5, json!({})), files(10)),
+            (pod("logs", 0, json!({})), files(500)),
+            (pod("within", -5, json!({})), writer(9, true, true)),
+            (pod("overcommitted", -5, json!({})), writer(9, false, true)),
+            (pod("resting", -5, json!({})), writer(90, true, false)),
+            (pod("above", 5, json!({})), writer(11, true, true)),
+            (pod("far above", 9, json!({})), writer(50, true, true)),
+        ];
+        assert_eq!(order(&all, Signal::NodeDisk, false), ["far above", "above", "logs", "overcommitted"]);
+        assert!(order(&all, Signal::ImageDisk, true).is_empty(), "they use another disk");
     }
 
     #[test]

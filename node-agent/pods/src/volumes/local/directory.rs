@@ -1,10 +1,12 @@
 //! The directory with the local volumes of a node.
 
 use super::plan::Work;
+use crate::machine::Level;
 use crate::record::write;
 use crate::volumes::remove_tree;
 use serde::{Deserialize, Serialize};
 use skep_object::local_volumes::is_volume_name;
+use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, Error, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
@@ -39,13 +41,21 @@ impl Directory {
         &self.path
     }
 
-    /// Creates the directory if it is missing, and returns the free bytes.
-    pub(super) fn prepare(&self) -> io::Result<u64> {
+    /// Creates the directory if it is missing.
+    fn prepare(&self) -> io::Result<()> {
         self.check()?;
         // Everybody may write to volumes, but only containers that mount them can reach them.
-        DirBuilder::new().recursive(true).mode(0o700).create(&self.path)?;
-        let found = nix::sys::statvfs::statvfs(&self.path)?;
-        Ok(found.blocks_available().saturating_mul(found.fragment_size()))
+        DirBuilder::new().recursive(true).mode(0o700).create(&self.path)
+    }
+
+    /// The names of the volumes, and the space on their disk.
+    pub(super) fn survey(&self) -> io::Result<(BTreeSet<String>, Level)> {
+        self.prepare()?;
+        let mut names = BTreeSet::new();
+        for entry in fs::read_dir(&self.path)? {
+            names.extend(entry?.file_name().into_string().ok().filter(|name| is_volume_name(name)));
+        }
+        Ok((names, Level::of_disk(&self.path)?))
     }
 
     /// Fails if the disk with the volumes is not mounted: new volumes would disappear below it later, and the data of deleted ones
@@ -76,13 +86,14 @@ impl Directory {
         )))
     }
 
-    /// Creates or removes a volume. Can be repeated.
-    pub(super) fn carry_out(&self, name: &str, work: Work) -> Result<(), String> {
+    /// Creates, changes or removes a volume. Can be repeated.
+    pub(super) fn carry_out(&self, name: &str, work: &Work) -> Result<(), String> {
         if !is_volume_name(name) {
             return Err(format!("{name:?} is not the name of a local volume"));
         }
         let done = match work {
-            Work::Create => self.create(name),
+            Work::Create(_) => self.create(name),
+            Work::Change(_) => fs::metadata(self.path.join(name)).map(drop),
             Work::Remove => self.check().and_then(|()| remove_tree(&self.path.join(name))),
         };
         // The control plane acts on the answer, so it must survive a loss of power.
@@ -118,21 +129,25 @@ mod tests {
     use super::*;
     use std::os::unix::fs::symlink;
 
+    fn create() -> Work {
+        Work::Create(skep_object::local_volumes::Terms::default())
+    }
+
     #[test]
     fn volumes_are_writable_for_everybody_and_keep_their_content() {
         let root = tempfile::tempdir().unwrap();
         let dir = root.path().join("a/volumes");
         let volumes = Directory::new(dir.clone(), root.path());
-        volumes.carry_out("pvc-1", Work::Create).unwrap();
+        volumes.carry_out("pvc-1", &create()).unwrap();
         assert_eq!(fs::metadata(dir.join("pvc-1")).unwrap().mode() & 0o7777, 0o777);
         assert_eq!(fs::metadata(&dir).unwrap().mode() & 0o7777, 0o700);
         fs::write(dir.join("pvc-1/file"), "kept").unwrap();
         fs::set_permissions(dir.join("pvc-1"), Permissions::from_mode(0o750)).unwrap();
-        volumes.carry_out("pvc-1", Work::Create).unwrap();
+        volumes.carry_out("pvc-1", &create()).unwrap();
         assert_eq!(fs::metadata(dir.join("pvc-1")).unwrap().mode() & 0o7777, 0o750);
         assert_eq!(fs::read_to_string(dir.join("pvc-1/file")).unwrap(), "kept");
-        volumes.carry_out("pvc-1", Work::Remove).unwrap();
-        volumes.carry_out("pvc-1", Work::Remove).unwrap();
+        volumes.carry_out("pvc-1", &Work::Remove).unwrap();
+        volumes.carry_out("pvc-1", &Work::Remove).unwrap();
         assert_eq!(fs::read_dir(&dir).unwrap().count(), 0);
     }
 
@@ -146,7 +161,7 @@ mod tests {
                 let volumes = volumes.clone();
                 threads.spawn(move || {
                     together.wait();
-                    volumes.carry_out(&format!("pvc-{number}"), Work::Create).unwrap();
+                    volumes.carry_out(&format!("pvc-{number}"), &create()).unwrap();
                 });
             }
         });
@@ -163,9 +178,9 @@ mod tests {
         symlink(&outside, dir.join("pvc-2")).unwrap();
         let volumes = Directory::new(dir, root.path());
         for name in ["../outside", "pvc-2", "", "."] {
-            assert!(volumes.carry_out(name, Work::Remove).is_err(), "{name:?}");
+            assert!(volumes.carry_out(name, &Work::Remove).is_err(), "{name:?}");
         }
-        assert!(volumes.carry_out("pvc-2", Work::Create).is_err());
+        assert!(volumes.carry_out("pvc-2", &create()).is_err());
         assert!(outside.join("file").exists());
     }
 
@@ -177,12 +192,12 @@ mod tests {
         volumes.prepare().unwrap();
         // Until there are volumes, another disk can be mounted.
         fs::rename(&dir, root.path().join("unused")).unwrap();
-        volumes.carry_out("pvc-1", Work::Create).unwrap();
+        volumes.carry_out("pvc-1", &create()).unwrap();
         fs::rename(&dir, &disk).unwrap();
         let refuse_all = || {
             let error = volumes.prepare().unwrap_err().to_string();
             assert!(error.contains("mount their disk") && error.contains(FILE), "{error}");
-            for work in [Work::Create, Work::Remove] {
+            for work in [&create(), &Work::Remove] {
                 assert!(volumes.carry_out("pvc-1", work).is_err(), "{work:?}");
             }
         };
@@ -194,23 +209,23 @@ mod tests {
         assert!(Directory::new(root.path().join("other"), root.path()).prepare().is_ok());
         fs::remove_dir(&dir).unwrap();
         fs::rename(&disk, &dir).unwrap();
-        volumes.carry_out("pvc-1", Work::Remove).unwrap();
+        volumes.carry_out("pvc-1", &Work::Remove).unwrap();
     }
 
     #[test]
     fn a_damaged_record_is_written_again_if_the_volumes_are_there() {
         let root = tempfile::tempdir().unwrap();
         let volumes = Directory::new(root.path().join("volumes"), root.path());
-        volumes.carry_out("pvc-1", Work::Create).unwrap();
+        volumes.carry_out("pvc-1", &create()).unwrap();
         let record = fs::read(&volumes.record).unwrap();
         for damage in skep_testing::damage::Damage::ALL {
             damage.apply(&volumes.record).unwrap();
-            volumes.carry_out("pvc-2", Work::Create).unwrap();
+            volumes.carry_out("pvc-2", &create()).unwrap();
             assert_eq!(fs::read(&volumes.record).unwrap(), record, "{damage:?}");
         }
         fs::write(&volumes.record, "").unwrap();
         fs::remove_dir_all(volumes.path()).unwrap();
-        let refusal = volumes.carry_out("pvc-3", Work::Create).unwrap_err();
+        let refusal = volumes.carry_out("pvc-3", &create()).unwrap_err();
         assert!(refusal.contains("mount their disk, or delete") && refusal.contains(FILE), "{refusal}");
     }
 }

@@ -1,19 +1,22 @@
 //! Local volumes: directories of this node that the control plane asks for in annotations of the Node object, one for each
 //! PersistentVolume.
 
+mod book;
 mod directory;
+mod ledger;
 mod plan;
 
 use crate::api::Api;
 use crate::volumes::Volumes;
-use directory::Directory;
+pub use book::Filling;
+use ledger::Offer;
+pub use ledger::{Ledger, Threshold};
 use plan::{Results, Work};
 use serde_json::{Value, json};
 use skep_client::{Change, Collection, Informer, Patch, WriteOptions};
 use skep_object::Status;
 use skep_object::local_volumes::{LocalVolumes, REQUESTS, STATE, read_requests, render_requests};
-use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Mutex;
@@ -21,7 +24,7 @@ use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// Interval between measurements of the free space.
+/// Interval between checks of the Node object.
 const PERIOD: Duration = Duration::from_secs(60);
 /// Interval between attempts, and between checks whether a pod still uses a volume.
 const RETRY: Duration = Duration::from_secs(2);
@@ -31,7 +34,6 @@ const RETRY: Duration = Duration::from_secs(2);
 pub struct LocalVolumeWorker {
     api: Api,
     volumes: Volumes,
-    directory: Option<Directory>,
     /// What is not reported yet.
     results: Arc<parking_lot::Mutex<Results>>,
     /// Locked while results are reported. Those of other volumes then follow together: each report is a new version of the whole Node
@@ -40,11 +42,9 @@ pub struct LocalVolumeWorker {
 }
 
 impl LocalVolumeWorker {
-    /// Keeps local volumes in `directory`; without one, this node has none. `volumes` are those of the node's pods, and `data_dir` is
-    /// the agent's data directory.
-    pub fn new(api: Api, volumes: Volumes, directory: Option<PathBuf>, data_dir: &Path) -> Self {
-        let directory = directory.map(|path| Directory::new(path, data_dir));
-        Self { api, volumes, directory, results: Arc::default(), report: Arc::default() }
+    /// `volumes` are those of the node's pods.
+    pub fn new(api: Api, volumes: Volumes) -> Self {
+        Self { api, volumes, results: Arc::default(), report: Arc::default() }
     }
 
     /// Spawns the task, which runs until the informer ends. `nodes` contains this node.
@@ -53,15 +53,21 @@ impl LocalVolumeWorker {
     }
 
     async fn run(self, nodes: Informer) {
+        let (ledger, volumes) = (self.volumes.local().clone(), self.volumes.clone());
+        let mut offers = ledger.offer();
+        let first = ledger.clone();
+        let _ = tokio::task::spawn_blocking(move || first.survey()).await;
+        tokio::spawn(ledger.follow(move || volumes.claims.persistent_volumes()));
         let mut changes = nodes.subscribe();
         nodes.synced().await;
-        let mut running = BTreeSet::new();
+        let (mut running, mut waiting) = (BTreeMap::new(), BTreeSet::new());
         let mut tasks = JoinSet::new();
         let mut problem: Option<String> = None;
         loop {
             let mut pause = PERIOD;
             if let Some(node) = nodes.get("", self.api.node()).map(|node| node.value()) {
-                let announced = self.announce(&node).await;
+                let offer = offers.borrow_and_update().clone();
+                let announced = self.announce(&node, offer).await;
                 if let Err(error) = &announced {
                     pause = RETRY;
                     if problem.as_ref() != Some(error) {
@@ -74,9 +80,12 @@ impl LocalVolumeWorker {
                     pause = RETRY;
                 }
                 let mut due = plan::due(&requests, |name| self.volumes.uses(name));
-                due.retain(|(name, _)| !running.contains(name));
+                let is_next =
+                    |(name, work): &&(String, Work)| running.get(name).is_some_and(|begun| begun != work);
+                waiting.extend(due.iter().filter(is_next).map(|(name, _)| name.clone()));
+                due.retain(|(name, _)| !running.contains_key(name));
                 for (name, work) in self.confirm(due).await {
-                    running.insert(name.clone());
+                    running.insert(name.clone(), work.clone());
                     tasks.spawn(self.clone().carry_out(name, work));
                 }
             }
@@ -89,12 +98,16 @@ impl LocalVolumeWorker {
                         }
                         break;
                     }
-                    // The informer may still have the request, so this is no reason to read it again.
+                    // The informer may still have the request, so it is read again only if one had to wait for this work.
                     Some(done) = tasks.join_next() => {
                         if let Ok(name) = done {
                             running.remove(&name);
+                            if waiting.remove(&name) {
+                                break;
+                            }
                         }
                     }
+                    _ = offers.changed() => break,
                     () = sleep_until(end) => break,
                 }
             }
@@ -102,32 +115,17 @@ impl LocalVolumeWorker {
     }
 
     /// Writes where the node has local volumes and how much space is left, if that has changed.
-    async fn announce(&self, node: &Value) -> Result<(), String> {
-        let present = LocalVolumes::read(node);
-        let (text, problem) = match self.measure().await {
-            Ok(Some((path, free))) => match plan::announcement(&path, free, present.as_ref()) {
-                Some(state) => (Some(state.render()), None),
-                None => return Ok(()),
-            },
-            Ok(None) => (None, None),
-            Err(why) => (None, Some(why)),
-        };
-        if text.is_some() || node["metadata"]["annotations"].get(STATE).is_some() {
-            let patch = json!({"metadata": {"annotations": {STATE: text}}});
-            self.patch(patch).await.map_err(|status| status.message.clone())?;
+    async fn announce(&self, node: &Value, offer: Offer) -> Result<(), String> {
+        let text = state(&offer);
+        if text.as_deref() != node["metadata"]["annotations"][STATE].as_str() {
+            // A report may have a newer one.
+            let patch = json!({"metadata": {"resourceVersion": node["metadata"]["resourceVersion"], "annotations": {STATE: text}}});
+            match self.patch(patch).await {
+                Err(status) if !status.is_conflict() => return Err(status.message.clone()),
+                _ => {}
+            }
         }
-        problem.map_or(Ok(()), Err)
-    }
-
-    /// The path of the directory, which is created if it is missing, and its free space in bytes.
-    async fn measure(&self) -> Result<Option<(String, u64)>, String> {
-        let Some(dir) = self.directory.clone() else { return Ok(None) };
-        let path = dir.path().display().to_string();
-        let measured = tokio::task::spawn_blocking(move || dir.prepare()).await;
-        match measured.unwrap_or_else(|error| Err(std::io::Error::other(error))) {
-            Ok(free) => Ok(Some((path, free))),
-            Err(error) => Err(format!("cannot use the directory {path} of --local-volumes-dir: {error}")),
-        }
+        offer.map(drop)
     }
 
     /// Drops the requests that the API server does not have any more: the informer may be outdated, and a request withdrawn to save the
@@ -138,17 +136,14 @@ impl LocalVolumeWorker {
         }
         let node = self.api.get_node().await.ok().flatten().unwrap_or_default();
         let requests = read_requests(&node);
-        due.retain(|(name, work)| plan::is_open(&requests, name, *work));
+        due.retain(|(name, work)| plan::is_open(&requests, name, work));
         due
     }
 
     /// Carries out a request and reports the result; returns the volume's name.
     async fn carry_out(self, name: String, work: Work) -> String {
-        let (dir, volume) = (self.directory.clone(), name.clone());
-        let done = tokio::task::spawn_blocking(move || match dir {
-            Some(dir) => dir.carry_out(&volume, work),
-            None => Err("this node has no local volumes: set --local-volumes-dir".into()),
-        });
+        let (ledger, volume, asked) = (self.volumes.local().clone(), name.clone(), work.clone());
+        let done = tokio::task::spawn_blocking(move || ledger.carry_out(&volume, &asked));
         let result = done.await.unwrap_or_else(|error| Err(error.to_string()));
         match &result {
             Ok(()) => tracing::info!(volume = %name, ?work, "carried out a request for a local volume"),
@@ -179,7 +174,9 @@ impl LocalVolumeWorker {
         {
             let text = (!requests.is_empty()).then(|| render_requests(&requests));
             let version = &node["metadata"]["resourceVersion"];
-            let patch = json!({"metadata": {"resourceVersion": version, "annotations": {REQUESTS: text}}});
+            // Together, so that the control plane decides by the space that is left after this work.
+            let offer = state(&self.volumes.local().offer().borrow());
+            let patch = json!({"metadata": {"resourceVersion": version, "annotations": {REQUESTS: text, STATE: offer}}});
             self.patch(patch).await?;
         }
         self.results.lock().retain(|name, _| !results.contains_key(name));
@@ -190,6 +187,11 @@ impl LocalVolumeWorker {
         let target = Collection::core("nodes").object(self.api.node());
         self.api.client().patch(&target, &Patch::Merge(patch), &WriteOptions::default()).await.map(drop)
     }
+}
+
+/// The text of the node's annotation.
+fn state(offer: &Offer) -> Option<String> {
+    offer.as_ref().ok()?.as_ref().map(LocalVolumes::render)
 }
 
 /// Waits for a change of one node; returns `false` if the informer has ended.

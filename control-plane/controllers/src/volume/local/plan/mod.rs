@@ -3,7 +3,10 @@
 //! A request is an entry in an annotation of the Node. The node removes the entry when it has done the work, or writes an error
 //! into it.
 
-use super::model::{Claim, Node, is_released, path_in, with_finalizer};
+mod existing;
+
+use super::model::{Claim, Node, Volume, is_purged, lack_of_space, path_in};
+use existing::{first_to_make_room, upkeep};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 use skep_object::json::text;
@@ -13,7 +16,7 @@ use std::collections::BTreeMap;
 /// Seconds until a problem is reported again, and a node tries again to delete a volume.
 pub(super) const RETRY_SECONDS: u32 = 300;
 /// Maximum number of requests to a node at once, because the size of annotations is limited.
-const MAX_REQUESTS: usize = 500;
+const MAX_REQUESTS: usize = 250;
 
 /// What is known of a node's work beyond the objects of the API. After a restart it is empty, and requests are sent again; that does
 /// no harm, since the node does nothing twice.
@@ -44,6 +47,12 @@ pub(super) enum Action {
     Update(Value),
     /// Delete this PersistentVolume, whose data is gone.
     Delete(Value),
+    /// Begin to delete this PersistentVolume and its data, unless it has changed.
+    Purge(Value),
+    /// Write this capacity into the status of a claim.
+    ShowCapacity(Value, Value),
+    /// Record why this claim does not grow.
+    ReportGrowth(Value, String),
     /// Let the scheduler select another node for this claim.
     Reschedule(Value),
     /// Record why this claim gets no volume.
@@ -67,8 +76,8 @@ enum Need<'a> {
     /// A claim waits for it.
     Create(&'a Claim),
     /// It exists and is in use, or its data is kept.
-    Keep(&'a Value),
-    /// Its claim is gone.
+    Keep(&'a Volume),
+    /// It is being deleted.
     Remove(&'a Value),
     /// There were requests for it, but nobody needs it any more.
     Discard,
@@ -77,12 +86,16 @@ enum Need<'a> {
 fn needs<'a>(
     node: &Node,
     claims: &'a [Claim],
-    volumes: &'a [Value],
+    volumes: &'a [Volume],
     progress: &Progress,
 ) -> BTreeMap<String, Need<'a>> {
-    let need = |volume| if is_released(volume) { Need::Remove(volume) } else { Need::Keep(volume) };
-    let mut needs: BTreeMap<String, Need<'a>> =
-        volumes.iter().map(|volume| (text(volume, "/metadata/name").to_owned(), need(volume))).collect();
+    let need = |volume: &'a Volume| {
+        if is_purged(&volume.tree) { Need::Remove(&volume.tree) } else { Need::Keep(volume) }
+    };
+    let mut needs: BTreeMap<String, Need<'a>> = volumes
+        .iter()
+        .map(|volume| (text(&volume.tree, "/metadata/name").to_owned(), need(volume)))
+        .collect();
     for claim in claims {
         needs.entry(claim.volume_name()).or_insert(Need::Create(claim));
     }
@@ -97,7 +110,7 @@ fn needs<'a>(
 pub(super) fn discarded(
     node: &Node,
     claims: &[Claim],
-    volumes: &[Value],
+    volumes: &[Volume],
     progress: &Progress,
 ) -> Vec<String> {
     let needs = needs(node, claims, volumes, progress).into_iter();
@@ -109,13 +122,13 @@ pub(super) fn discarded(
 pub(super) fn plan(
     node: &Node,
     claims: &[Claim],
-    volumes: &[Value],
+    volumes: &[Volume],
     progress: &Progress,
     now: Timestamp,
 ) -> Plan {
     let needs = needs(node, claims, volumes, progress);
     let plan = Plan { requests: node.requests.clone(), actions: Vec::new(), progress: progress.clone() };
-    let mut planner = Planner { node, now, plan };
+    let mut planner = Planner { node, now, plan, makes_room: first_to_make_room(node, volumes) };
     for (name, need) in &needs {
         match need {
             Need::Create(claim) => planner.create(name, claim),
@@ -130,7 +143,7 @@ pub(super) fn plan(
 }
 
 /// What follows for the claims and volumes of a node that does not exist, or for claims without a node if `node` is empty.
-pub(super) fn without_node(node: &str, claims: &[Claim], volumes: &[Value]) -> Vec<Action> {
+pub(super) fn without_node(node: &str, claims: &[Claim], volumes: &[Volume], now: Timestamp) -> Vec<Action> {
     let mut actions = Vec::new();
     for claim in claims {
         match claim.problem() {
@@ -142,11 +155,17 @@ pub(super) fn without_node(node: &str, claims: &[Claim], volumes: &[Value]) -> V
             }
         }
     }
-    actions.extend(volumes.iter().filter_map(|volume| match is_released(volume) {
-        true => Some(Action::Delete(volume.clone())),
-        false => with_finalizer(volume).map(Action::Update),
+    actions.extend(volumes.iter().filter_map(|Volume { tree, .. }| match is_purged(tree) {
+        true => Some(Action::Delete(tree.clone())),
+        false => upkeep(tree, None, now),
     }));
     actions
+}
+
+/// Whether the data of a volume lies outside of its node's present directory.
+fn is_outside(node: &Node, volume: &Value) -> bool {
+    let (name, path) = (text(volume, "/metadata/name"), text(volume, "/spec/local/path"));
+    node.directory.as_ref().is_some_and(|directory| path_in(directory, name) != path)
 }
 
 fn reschedule(claim: &Claim, why: String) -> [Action; 2] {
@@ -157,6 +176,8 @@ struct Planner<'a> {
     node: &'a Node,
     now: Timestamp,
     plan: Plan,
+    /// The volume that is deleted early.
+    makes_room: Option<&'a str>,
 }
 
 impl Planner<'_> {
@@ -167,6 +188,11 @@ impl Planner<'_> {
         }
         self.plan.requests.insert(name.to_owned(), request.clone());
         self.plan.progress.sent.insert(name.to_owned(), request);
+    }
+
+    fn withdraw(&mut self, name: &str) {
+        self.plan.requests.remove(name);
+        self.plan.progress.sent.remove(name);
     }
 
     /// Whether the node has removed a request of this kind, so that its work is done.
@@ -202,49 +228,38 @@ impl Planner<'_> {
         }
         self.plan.progress.reported.remove(name);
         let removing = self.plan.progress.sent.get(name) == Some(&Request::Remove);
-        let node = self.node;
+        let (node, terms) = (self.node, claim.terms());
+        let create = Request::Create(terms.clone());
         let problem = match (&node.directory, node.requests.get(name)) {
             (None, _) => Some(self.no_directory()),
-            (Some(directory), None) if self.is_done(name, &Request::Create) => {
+            (Some(directory), None) if self.is_done(name, &create) => {
                 // Forgotten first: from now on, only the PersistentVolume says that the directory is needed.
                 self.plan.progress.sent.remove(name);
                 self.plan.actions.push(Action::Create(claim.volume(node, directory)));
                 return;
             }
-            (Some(_), Some(Request::Create)) => {
-                self.plan.progress.sent.insert(name.to_owned(), Request::Create);
+            (Some(_), Some(Request::Create(_))) => {
+                self.plan.progress.sent.insert(name.to_owned(), create);
                 return;
             }
             (Some(_), Some(Request::Failed(why))) if !removing => {
                 Some(format!("node {} cannot make the volume: {why}", node.name))
             }
-            (Some(directory), _) => claim.lack_of_space(&node.name, directory),
+            (Some(directory), _) => lack_of_space(&node.name, directory, &terms, 0),
         };
-        let Some(why) = problem else { return self.send(name, Request::Create) };
+        let Some(why) = problem else { return self.send(name, create) };
         // A removal goes on, since it is for an earlier attempt.
         if self.plan.requests.get(name) != Some(&Request::Remove) {
-            self.plan.requests.remove(name);
-            self.plan.progress.sent.remove(name);
+            self.withdraw(name);
         }
         self.plan.actions.extend(reschedule(claim, why));
     }
 
-    fn keep(&mut self, name: &str, volume: &Value) {
-        // An administrator may have changed the reclaim policy to save the data before the node could delete it.
-        if !matches!(self.plan.requests.get(name), Some(Request::Create)) {
-            self.plan.requests.remove(name);
-        }
-        self.plan.progress.sent.remove(name);
-        self.plan.progress.reported.remove(name);
-        self.plan.actions.extend(with_finalizer(volume).map(Action::Update));
-    }
-
     fn remove(&mut self, name: &str, volume: &Value) {
         let path = text(volume, "/spec/local/path");
-        if self.node.directory.as_ref().is_some_and(|directory| path_in(directory, name) != path) {
+        if is_outside(self.node, volume) {
             // The node would look for it in its present directory, and not find it.
-            self.plan.requests.remove(name);
-            self.plan.progress.sent.remove(name);
+            self.withdraw(name);
             if self.must_report(name) {
                 let why = format!(
                     "the data is at {path} on node {}, outside of its present --local-volumes-dir: delete it there, then delete the \
@@ -261,7 +276,9 @@ impl Planner<'_> {
         }
         let node = self.node;
         let problem = match (&node.directory, node.requests.get(name)) {
-            (_, Some(Request::Failed(why))) => {
+            (_, Some(Request::Failed(why)))
+                if !matches!(self.plan.progress.sent.get(name), Some(Request::Change(_))) =>
+            {
                 Some(format!("node {} cannot delete the volume: {why}", node.name))
             }
             (None, _) => Some(self.no_directory()),
@@ -280,15 +297,17 @@ impl Planner<'_> {
     fn discard(&mut self, name: &str) {
         let node = self.node;
         match node.requests.get(name) {
-            _ if !is_volume_name(name) => {
-                self.plan.requests.remove(name);
-                self.plan.progress.sent.remove(name);
-            }
-            None if self.plan.progress.sent.get(name) == Some(&Request::Create) => {
+            _ if !is_volume_name(name) => self.withdraw(name),
+            None if matches!(self.plan.progress.sent.get(name), Some(Request::Create(_))) => {
                 self.send(name, Request::Remove);
             }
             None => {
                 self.plan.progress.sent.remove(name);
+            }
+            // Only a volume that has had a PersistentVolume gets this request, and its data may be retained.
+            Some(Request::Change(_)) => self.withdraw(name),
+            Some(Request::Failed(_)) if self.plan.progress.sent.get(name) != Some(&Request::Remove) => {
+                self.withdraw(name)
             }
             Some(Request::Failed(_)) if !self.must_report(name) => {}
             Some(_) => self.send(name, Request::Remove),

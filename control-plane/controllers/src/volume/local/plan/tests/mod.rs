@@ -1,9 +1,13 @@
 use super::*;
-use crate::volume::local::model::{has_finalizer, is_elsewhere, without_finalizer};
+use crate::volume::local::model::{
+    has_finalizer, is_elsewhere, is_released, with_finalizer, without_finalizer,
+};
 use crate::volume::plan::PROVISIONER;
 use serde_json::json;
 use skep_object::local_volumes::{self, LocalVolumes};
 use skep_object::well_known::SELECTED_NODE;
+
+mod existing;
 
 const NAME: &str = "pvc-0a1";
 
@@ -17,7 +21,11 @@ fn node(requests: &[(&str, Request)]) -> Node {
         name: "n1".to_owned(),
         uid: "u1".to_owned(),
         hostname: "host1".to_owned(),
-        directory: Some(LocalVolumes { path: "/var/lib/skep/volumes".to_owned(), free: "10Gi".to_owned() }),
+        directory: Some(LocalVolumes {
+            path: "/var/lib/skep/volumes".to_owned(),
+            free: "10Gi".to_owned(),
+            ..LocalVolumes::default()
+        }),
         requests: requests.collect(),
     }
 }
@@ -43,13 +51,28 @@ fn volume(phase: &str) -> Value {
     volume
 }
 
+/// That volume after its claim and the object itself were deleted.
+fn purged() -> Value {
+    let mut volume = volume("Released");
+    volume["metadata"]["deletionTimestamp"] = now().to_string().into();
+    volume
+}
+
+fn without_claims(volumes: &[Value]) -> Vec<Volume> {
+    volumes.iter().cloned().map(Volume::from).collect()
+}
+
+fn create() -> Request {
+    Request::Create(claim().terms())
+}
+
 fn failed(why: &str) -> Request {
     Request::Failed(why.to_owned())
 }
 
 /// The plan for a node with these requests, after the progress of an earlier plan.
 fn next(before: &Plan, requests: &[(&str, Request)], claims: &[Claim], volumes: &[Value]) -> Plan {
-    plan(&node(requests), claims, volumes, &before.progress, now())
+    plan(&node(requests), claims, &without_claims(volumes), &before.progress, now())
 }
 
 fn requests(all: &[(&str, Request)]) -> Requests {
@@ -60,8 +83,8 @@ fn requests(all: &[(&str, Request)]) -> Requests {
 fn a_volume_is_created_once_the_node_has_made_its_directory() {
     let claims = [claim()];
     let asked = next(&Plan::default(), &[], &claims, &[]);
-    assert_eq!((&asked.requests, asked.actions.len()), (&requests(&[(NAME, Request::Create)]), 0));
-    let waiting = next(&asked, &[(NAME, Request::Create)], &claims, &[]);
+    assert_eq!((&asked.requests, asked.actions.len()), (&requests(&[(NAME, create())]), 0));
+    let waiting = next(&asked, &[(NAME, create())], &claims, &[]);
     assert_eq!((&waiting.requests, waiting.actions.len()), (&asked.requests, 0));
 
     let done = next(&waiting, &[], &claims, &[]);
@@ -82,7 +105,7 @@ fn a_volume_is_created_once_the_node_has_made_its_directory() {
 
 #[test]
 fn after_a_restart_a_pending_request_is_not_forgotten() {
-    let seen = next(&Plan::default(), &[(NAME, Request::Create)], &[claim()], &[]);
+    let seen = next(&Plan::default(), &[(NAME, create())], &[claim()], &[]);
     assert!(matches!(next(&seen, &[], &[claim()], &[]).actions.as_slice(), [Action::Create(_)]));
 }
 
@@ -125,7 +148,8 @@ fn claims_go_to_another_node_if_this_one_cannot_make_the_volume() {
     let why = reason(&node(&[(NAME, failed("read-only file system"))]), &asked);
     assert!(why.contains("n1 cannot make the volume: read-only file system"), "{why}");
     let mut full = node(&[]);
-    full.directory = Some(LocalVolumes { path: "/v".to_owned(), free: "1Gi".to_owned() });
+    full.directory =
+        Some(LocalVolumes { path: "/v".to_owned(), free: "1Gi".to_owned(), ..LocalVolumes::default() });
     let why = reason(&full, &Progress::default());
     assert!(why.contains("only 1Gi") && why.contains("requests 2Gi"), "{why}");
     let without = Node { directory: None, ..node(&[]) };
@@ -156,6 +180,13 @@ fn unsupported_claims_are_refused_with_a_remedy() {
     assert_eq!(single.problem(), None);
     let immediate = Claim { class: Some(json!({"volumeBindingMode": "Immediate"})), ..claim() };
     assert!(immediate.problem().unwrap().contains("WaitForFirstConsumer"));
+    for (name, right) in
+        [("allowOvercommit", "\"true\" or"), ("enforceSize", "\"true\" or"), ("keepDeletedFor", "24h")]
+    {
+        let mut wrong = claim();
+        wrong.class.as_mut().unwrap()["parameters"] = json!({name: "yes"});
+        assert!(wrong.problem().is_some_and(|why| why.contains(name) && why.contains(right)), "{name}");
+    }
     assert!(Claim { class: None, ..claim() }.problem().unwrap().contains("\"skep-local\" does not exist"));
 }
 
@@ -163,13 +194,13 @@ fn unsupported_claims_are_refused_with_a_remedy() {
 fn the_directory_of_a_deleted_claim_is_removed() {
     // The claim is deleted while the node works, or after it has finished.
     let asked = next(&Plan::default(), &[], &[claim()], &[]);
-    for present in [&[(NAME, Request::Create)][..], &[]] {
+    for present in [&[(NAME, create())][..], &[]] {
         let removed = next(&asked, present, &[], &[]);
         assert_eq!(removed.requests, requests(&[(NAME, Request::Remove)]));
         assert_eq!(next(&removed, &[], &[], &[]), Plan::default());
         // The claim has come back to this node.
         let again = next(&removed, &[(NAME, Request::Remove)], &[claim()], &[]);
-        assert_eq!(again.requests, requests(&[(NAME, Request::Create)]));
+        assert_eq!(again.requests, requests(&[(NAME, create())]));
     }
 }
 
@@ -178,18 +209,21 @@ fn volumes_in_use_are_never_removed() {
     let asked = next(&Plan::default(), &[], &[claim()], &[]);
     for phase in ["Pending", "Available", "Bound"] {
         let volumes = [volume(phase)];
-        for present in [&[(NAME, Request::Create)][..], &[]] {
+        for present in [&[(NAME, create())][..], &[]] {
             let plan = next(&asked, present, &[], &volumes);
             assert!(!plan.requests.values().any(|request| *request == Request::Remove), "{phase}: {plan:?}");
-            assert_eq!(discarded(&node(present), &[], &volumes, &asked.progress), Vec::<String>::new());
+            assert_eq!(
+                discarded(&node(present), &[], &without_claims(&volumes), &asked.progress),
+                Vec::<String>::new()
+            );
         }
     }
     assert_eq!(discarded(&node(&[]), &[], &[], &asked.progress), [NAME]);
 }
 
 #[test]
-fn released_volumes_are_deleted_after_their_data() {
-    let volumes = [volume("Released")];
+fn purged_volumes_are_deleted_after_their_data() {
+    let volumes = [purged()];
     let asked = next(&Plan::default(), &[], &[], &volumes);
     assert_eq!((&asked.requests, asked.actions.len()), (&requests(&[(NAME, Request::Remove)]), 0));
     let done = next(&asked, &[], &[], &volumes);
@@ -200,8 +234,8 @@ fn released_volumes_are_deleted_after_their_data() {
 
 #[test]
 fn data_stays_if_an_administrator_retains_the_volume_in_time() {
-    let asked = next(&Plan::default(), &[], &[], &[volume("Released")]);
-    let mut retained = volume("Released");
+    let asked = next(&Plan::default(), &[], &[], &[purged()]);
+    let mut retained = purged();
     retained["spec"]["persistentVolumeReclaimPolicy"] = "Retain".into();
     let plan = next(&asked, &[(NAME, Request::Remove)], &[], &[retained]);
     assert!(plan.requests.is_empty() && plan.progress == Progress::default());
@@ -211,11 +245,12 @@ fn data_stays_if_an_administrator_retains_the_volume_in_time() {
 
 #[test]
 fn data_outside_of_the_present_directory_does_not_count_as_deleted() {
-    let volumes = [volume("Released")];
+    let volumes = [purged()];
     let asked = next(&Plan::default(), &[], &[], &volumes);
     let mut moved = node(&[]);
-    moved.directory = Some(LocalVolumes { path: "/srv".to_owned(), free: "10Gi".to_owned() });
-    let found = plan(&moved, &[], &volumes, &asked.progress, now());
+    moved.directory =
+        Some(LocalVolumes { path: "/srv".to_owned(), free: "10Gi".to_owned(), ..LocalVolumes::default() });
+    let found = plan(&moved, &[], &without_claims(&volumes), &asked.progress, now());
     let [Action::ReportVolume(_, why)] = found.actions.as_slice() else { panic!("{found:?}") };
     assert!(why.contains("/var/lib/skep/volumes/pvc-0a1 on node n1"), "{why}");
     assert!(found.requests.is_empty());
@@ -238,7 +273,7 @@ fn edited_annotations_do_not_make_a_volume_look_unused() {
 
 #[test]
 fn failed_deletions_are_reported_and_repeated_after_a_while() {
-    let volumes = [volume("Released")];
+    let volumes = [purged()];
     let busy = [(NAME, failed("busy"))];
     let first = next(&Plan::default(), &busy, &[], &volumes);
     let [Action::ReportVolume(_, why)] = first.actions.as_slice() else { panic!("{first:?}") };
@@ -247,7 +282,7 @@ fn failed_deletions_are_reported_and_repeated_after_a_while() {
     let soon = next(&first, &busy, &[], &volumes);
     assert_eq!((soon.requests, soon.actions), (requests(&busy), vec![]));
     let later = now() + SignedDuration::from_secs(i64::from(RETRY_SECONDS));
-    let later = plan(&node(&busy), &[], &volumes, &first.progress, later);
+    let later = plan(&node(&busy), &[], &without_claims(&volumes), &first.progress, later);
     assert_eq!((later.requests, later.actions.len()), (requests(&[(NAME, Request::Remove)]), 1));
 }
 
@@ -258,7 +293,7 @@ fn entries_that_name_no_volume_are_removed() {
 
 #[test]
 fn volumes_of_a_deleted_node_are_deleted_and_its_claims_move() {
-    let actions = without_node("n1", &[claim()], &[volume("Released"), volume("Bound")]);
+    let actions = without_node("n1", &[claim()], &without_claims(&[purged(), volume("Bound")]), now());
     assert!(
         matches!(
             actions.as_slice(),
@@ -266,5 +301,5 @@ fn volumes_of_a_deleted_node_are_deleted_and_its_claims_move() {
         ),
         "{actions:?}"
     );
-    assert_eq!(without_node("", &[claim()], &[]), [], "the scheduler has not selected a node yet");
+    assert_eq!(without_node("", &[claim()], &[], now()), [], "the scheduler has not selected a node yet");
 }
