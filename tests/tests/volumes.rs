@@ -1,6 +1,7 @@
 //! Pods with PersistentVolumeClaims: local volumes that Skep makes itself, and volumes made by hand.
 
 mod certificates;
+mod moves;
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
@@ -75,12 +76,7 @@ fn stateful_set_finds_its_data_again(cluster: &TestCluster) -> Result<()> {
         volumes.push(volume);
     }
     check_tables(cluster, &volumes[0])?;
-    cluster.wait("the volume's usage in the metrics", || {
-        let metrics = cluster.kubectl(&["get", "--raw", "/api/v1/nodes/node-1/proxy/metrics"]);
-        metrics.unwrap_or_default().lines().any(|line| {
-            line.starts_with("kubelet_volume_stats_used_bytes{") && line.contains("\"data-store-0\"")
-        })
-    })?;
+    pod_beyond_its_claim_waits_until_the_claim_grows(cluster)?;
 
     let expect_data = || -> Result<()> {
         for name in names {
@@ -105,7 +101,51 @@ fn stateful_set_finds_its_data_again(cluster: &TestCluster) -> Result<()> {
     for name in names {
         cluster.api.delete(&format!("{CLAIMS}/data-{name}"))?.success()?;
     }
+    for (volume, name) in volumes.iter().zip(names) {
+        let path = format!("{VOLUMES}/{}", volume["metadata"]["name"].as_str().context("a name")?);
+        cluster.wait("the volume to be kept", || {
+            let found = cluster.api.get(&path).and_then(|found| found.success());
+            found.is_ok_and(|found| found["metadata"]["annotations"]["skep.dev/kept-until"].is_string())
+        })?;
+        assert_eq!(fs::read_to_string(directory(volume)?.join("name"))?, format!("{name}\n"));
+        cluster.api.delete(&path)?.success()?;
+    }
     volumes.iter().try_for_each(|volume| cluster.wait_volume_deleted(volume))
+}
+
+/// The pod `store-0` writes more than its claim of 100Mi.
+fn pod_beyond_its_claim_waits_until_the_claim_grows(cluster: &TestCluster) -> Result<()> {
+    let neighbor = cluster.wait_pod_ready("store-1")?;
+    // The pod may end before the command does.
+    cluster
+        .kubectl_with(&["exec", "store-0", "--", "/skep-demo", "fill", "/data/large", "--mib", "110"], "")?;
+    for reason in ["Evicted", "FailedMount"] {
+        cluster.wait_event("store-0", reason, "claim default/data-store-0 uses 1")?;
+    }
+    let resize = |size: &str| {
+        let patch = json!({"spec": {"resources": {"requests": {"storage": size}}}}).to_string();
+        cluster.kubectl(&["patch", "pvc", "data-store-0", "-p", &patch])
+    };
+    resize("1Ei")?;
+    cluster.wait_event("data-store-0", "VolumeResizeFailed", "left for local volumes")?;
+    resize("200Mi")?;
+    cluster.wait_pod_ready("store-0")?;
+    cluster.wait("the new size in the claim and in the metrics", || {
+        let size =
+            cluster.kubectl(&["get", "pvc", "data-store-0", "-o", "jsonpath={.status.capacity.storage}"]);
+        let metrics =
+            cluster.kubectl(&["get", "--raw", "/api/v1/nodes/node-1/proxy/metrics"]).unwrap_or_default();
+        let mib = |name: &str| {
+            let line =
+                metrics.lines().find(|line| line.starts_with(name) && line.contains("\"data-store-0\""))?;
+            Some(line.rsplit(' ').next()?.parse::<f64>().ok()? as u64 >> 20)
+        };
+        size.is_ok_and(|size| size == "200Mi")
+            && mib("kubelet_volume_stats_capacity_bytes") == Some(200)
+            && matches!(mib("kubelet_volume_stats_used_bytes"), Some(100..=110))
+    })?;
+    assert_eq!(cluster.wait_pod_ready("store-1")?["metadata"]["uid"], neighbor["metadata"]["uid"]);
+    Ok(())
 }
 
 /// `kubectl get` shows class, capacity, claim and volume in its usual columns.
@@ -117,7 +157,7 @@ fn check_tables(cluster: &TestCluster, volume: &Value) -> Result<()> {
     for expected in [
         format!("persistentvolume/{name} 100Mi RWO Delete Bound default/data-store-0 skep-local "),
         format!("persistentvolumeclaim/data-store-0 Bound {name} 100Mi RWO skep-local "),
-        "storageclass.storage.k8s.io/skep-local (default) skep.dev/local Delete WaitForFirstConsumer false "
+        "storageclass.storage.k8s.io/skep-local (default) skep.dev/local Delete WaitForFirstConsumer true "
             .to_owned(),
     ] {
         assert!(rows.iter().any(|row| row.contains(&expected)), "no {expected:?} in {table}");

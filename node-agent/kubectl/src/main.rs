@@ -16,6 +16,7 @@ mod policy;
 mod render;
 mod trace;
 mod unreachable;
+mod volume;
 mod why;
 
 use anyhow::{Result, bail};
@@ -104,6 +105,9 @@ enum Command {
     /// the best scores, and the changes that would make a node feasible. That requires only permission to get the pod. Names and details of
     /// nodes need permission to list nodes.
     Why(why::Options),
+    /// List local volumes, or move them to another node.
+    #[command(subcommand)]
+    Volume(volume::Action),
     /// Show what Skep would make of the objects of any cluster.
     #[command(subcommand)]
     Check(check::Subject),
@@ -188,6 +192,7 @@ async fn run(command: Command, config: &Config, client: &HttpClient, namespace: 
         Command::Top(options) => map::top::run(client, &options).await,
         Command::Policy(action) => policy::run(client, &config.namespace, &action).await,
         Command::Trace(options) => trace::run(client, &config.namespace, &options).await,
+        Command::Volume(action) => volume::run(client, namespace, &config.namespace, &action).await,
         Command::Why(options) => why::run(client, &config.namespace, &options).await,
         Command::Completion { shell } => print_completion(shell),
     }

@@ -196,6 +196,12 @@ pub const TEST: &[Prerequisite] = &[
         is_present: || which("curl").is_some(),
     },
     Prerequisite {
+        name: "mkfs.btrfs",
+        why: "a test limits volumes by quotas",
+        package: "btrfs-progs",
+        is_present: || which("mkfs.btrfs").is_some(),
+    },
+    Prerequisite {
         name: "chromium",
         why: "a test opens the page of `kubectl skep map`",
         package: "chromium",

@@ -19,6 +19,7 @@ pub mod indexes;
 pub mod json;
 pub mod json_text;
 pub mod load_balancer;
+pub mod local_moves;
 pub mod local_volumes;
 pub mod meta;
 pub mod names;

@@ -6,11 +6,12 @@ use serde_json::{Value, json};
 use skep_api::table::{self, column, wide};
 use skep_api::{Column, Context, Strategy};
 use skep_object::FieldError;
+use skep_object::json::annotation;
 use skep_object::time::rfc3339;
 use skep_object::validation::resources::quantity;
 use skep_object::validation::{At, Errors, same};
 use skep_object::volume::class_of;
-use skep_object::well_known;
+use skep_object::{local_moves, local_volumes, well_known};
 
 /// PersistentVolumes.
 #[derive(Debug, Default)]
@@ -18,6 +19,13 @@ pub struct PersistentVolume;
 
 /// The field of a status with the time since which a volume has its phase.
 const SINCE: &str = "lastPhaseTransitionTime";
+
+/// Whether an update is a step in the move of one of Skep's local volumes, which changes its node and its path.
+fn is_moved(new: &Value, old: &Value) -> bool {
+    annotation(old, well_known::PROVISIONED_BY) == Some(local_volumes::PROVISIONER)
+        && [new, old].iter().all(|volume| volume["spec"]["local"].is_object())
+        && local_moves::is_under_way(new)
+}
 
 /// The volume sources in upstream's order, with the required fields of each.
 const SOURCES: &[(&str, &[&str])] = &[
@@ -205,6 +213,10 @@ impl Strategy for PersistentVolume {
         {
             csi.remove(later);
         }
+        let is_moved = is_moved(new, old);
+        if is_moved {
+            is["local"]["path"] = was["local"]["path"].clone();
+        }
         let (is, was) = (source(&is), source(&was));
         let unchanged = is.len() == was.len()
             && is.iter().zip(&was).all(|(is, was)| is.0 == was.0 && same(Some(is.1), Some(was.1)));
@@ -218,7 +230,8 @@ impl Strategy for PersistentVolume {
         if !same(mode.value(), old.get("volumeMode").value()) {
             errors.push(FieldError::invalid("volumeMode", mode.json(), skep_object::validation::IMMUTABLE));
         }
-        if old.get("nodeAffinity").value().is_some_and(|was| !keeps_affinity(affinity.value(), was)) {
+        let is_changed = |was| !keeps_affinity(affinity.value(), was);
+        if !is_moved && old.get("nodeAffinity").value().is_some_and(is_changed) {
             let why = "field is immutable, except for updating from beta label to GA";
             errors.push(FieldError::invalid("nodeAffinity", affinity.json(), why));
         }

@@ -114,6 +114,26 @@ fn volume_sources_are_immutable() {
 }
 
 #[test]
+fn only_a_move_changes_the_place_of_a_local_volume() {
+    use skep_object::well_known::{HOSTNAME, PROVISIONED_BY};
+    use skep_object::{local_moves::MOVE, local_volumes::PROVISIONER};
+    let on = |node: &str, annotations: Value| {
+        let terms = json!([{"matchExpressions": [{"key": HOSTNAME, "operator": "In", "values": [node]}]}]);
+        let affinity = json!({"required": {"nodeSelectorTerms": terms}});
+        let mut tree = volume(json!({"local": {"path": format!("/{node}")}, "nodeAffinity": affinity}));
+        tree["metadata"]["annotations"] = annotations;
+        tree
+    };
+    let faults = |new: &Value, old: &Value| PersistentVolume.validate_update(new, old).len();
+    let own = json!({PROVISIONED_BY: PROVISIONER});
+    let (old, mut moved) = (on("a", own.clone()), on("b", json!({PROVISIONED_BY: PROVISIONER, MOVE: "{}"})));
+    assert_eq!(faults(&moved, &old), 0);
+    assert_eq!((faults(&on("b", own), &old), faults(&moved, &on("a", json!({})))), (2, 2));
+    moved["spec"]["local"]["fsType"] = "xfs".into();
+    assert_eq!(faults(&moved, &old), 1);
+}
+
+#[test]
 fn a_node_affinity_may_only_move_from_beta_labels_to_stable_ones() {
     use skep_object::well_known::{BETA_OS, BETA_ZONE, OS, REGION, ZONE};
     let at = |zone_key: &str, zone: &str, os_key: &str| {

@@ -7,6 +7,7 @@ mod checkpoint;
 mod endpoints;
 mod files;
 mod keep_alive;
+mod local_volumes;
 pub mod pod_resources;
 use crate::logs;
 pub mod metrics;
@@ -28,6 +29,7 @@ use crate::pod::log_request;
 use crate::pod::observed::{Container, State};
 use crate::pod::sandbox::id;
 use crate::pod::swap::SwapBehavior;
+use crate::volumes::local::Transfers;
 use crate::workers::Pods;
 use crate::workers::worker::PodSnapshot;
 use access::{Access, Refusal};
@@ -130,13 +132,14 @@ pub struct Server {
     access: Arc<Access>,
     rates: Arc<Rates>,
     meter: Arc<tokio::sync::Mutex<Meter>>,
+    transfers: Arc<Transfers>,
 }
 
 impl Server {
     /// A server for these pods.
     pub fn new(pods: Pods, extra: Arc<dyn AgentEndpoints>) -> Self {
         let access = Arc::new(Access::new(Arc::new(pods.context().api.clone())));
-        Self { pods, extra, access, rates: Arc::default(), meter: Arc::default() }
+        Self { pods, extra, access, rates: Arc::default(), meter: Arc::default(), transfers: Arc::default() }
     }
 
     /// Spawns the task that serves until the agent exits.
@@ -249,6 +252,7 @@ impl Server {
                 }
             }
             ["skep", "dial", address, port] => self.dial(r, address, port).await,
+            ["skep", "volumes", rest @ ..] => self.local_volumes(r, rest).await,
             ["configz"] => json(&self.config()),
             ["logs", ..] => {
                 let below = path.trim_start_matches('/').strip_prefix("logs").unwrap_or_default();

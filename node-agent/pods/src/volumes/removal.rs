@@ -78,7 +78,7 @@ impl Tree {
 }
 
 /// Opens a directory unless something is mounted there.
-fn open_directory(parent: &OwnedFd, name: &OsStr) -> io::Result<OwnedFd> {
+pub(super) fn open_directory(parent: &OwnedFd, name: &OsStr) -> io::Result<OwnedFd> {
     let how = OpenHow::new()
         .flags(OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC)
         .resolve(ResolveFlag::RESOLVE_BENEATH | ResolveFlag::RESOLVE_NO_XDEV);

@@ -28,6 +28,11 @@ fn size_text(bytes: u64) -> String {
     Quantity::new(rounded.unwrap_or(i64::MAX), QuantityFormat::BinarySi).to_string()
 }
 
+/// The bytes that a volume may use, if it has a limit.
+pub(super) fn limit(terms: &Terms) -> Option<u64> {
+    terms.is_limited.then(|| terms.size.max(LEAST_LIMIT))
+}
+
 /// The result of a measurement.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Measured {
@@ -46,6 +51,8 @@ pub(super) struct Account {
     pub(super) measured: Option<Measured>,
     /// Whether a pod has had it since it was measured.
     pub(super) was_used: bool,
+    /// When its quota last counted all that its files use.
+    pub(super) agreed_at: Option<Instant>,
     grew_at: Option<Instant>,
 }
 

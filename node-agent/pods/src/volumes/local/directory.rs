@@ -1,9 +1,10 @@
 //! The directory with the local volumes of a node.
 
 use super::plan::Work;
+use super::{book, quota};
 use crate::machine::Level;
 use crate::record::write;
-use crate::volumes::remove_tree;
+
 use serde::{Deserialize, Serialize};
 use skep_object::local_volumes::is_volume_name;
 use std::collections::BTreeSet;
@@ -25,6 +26,12 @@ struct Record {
     inode: u64,
 }
 
+/// The volume that is in a directory with this name. While it moves, it has a hidden one.
+fn volume_of(name: &str) -> Option<&str> {
+    let hidden = name.strip_prefix('.').and_then(|rest| rest.split_once('.'));
+    Some(hidden.map_or(name, |(volume, _)| volume)).filter(|volume| is_volume_name(volume))
+}
+
 /// The directory that contains the volumes.
 #[derive(Debug, Clone)]
 pub(super) struct Directory {
@@ -41,6 +48,18 @@ impl Directory {
         &self.path
     }
 
+    /// Where the data of a volume is, also while it moves.
+    pub(super) fn find(&self, name: &str) -> PathBuf {
+        let named = self.path.join(name);
+        if named.exists() {
+            return named;
+        }
+        let mut entries = fs::read_dir(&self.path).into_iter().flatten().flatten();
+        entries
+            .find(|entry| entry.file_name().to_str().and_then(volume_of) == Some(name))
+            .map_or(named, |entry| entry.path())
+    }
+
     /// Creates the directory if it is missing.
     fn prepare(&self) -> io::Result<()> {
         self.check()?;
@@ -53,14 +72,14 @@ impl Directory {
         self.prepare()?;
         let mut names = BTreeSet::new();
         for entry in fs::read_dir(&self.path)? {
-            names.extend(entry?.file_name().into_string().ok().filter(|name| is_volume_name(name)));
+            names.extend(entry?.file_name().to_str().and_then(volume_of).map(str::to_owned));
         }
         Ok((names, Level::of_disk(&self.path)?))
     }
 
     /// Fails if the disk with the volumes is not mounted: new volumes would disappear below it later, and the data of deleted ones
     /// would stay.
-    fn check(&self) -> io::Result<()> {
+    pub(super) fn check(&self) -> io::Result<()> {
         let record = match fs::read(&self.record) {
             Ok(text) => serde_json::from_slice::<Record>(&text).ok(),
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
@@ -91,21 +110,29 @@ impl Directory {
         if !is_volume_name(name) {
             return Err(format!("{name:?} is not the name of a local volume"));
         }
+        let path = self.path.join(name);
         let done = match work {
-            Work::Create(_) => self.create(name),
-            Work::Change(_) => fs::metadata(self.path.join(name)).map(drop),
-            Work::Remove => self.check().and_then(|()| remove_tree(&self.path.join(name))),
+            Work::Create(terms) => {
+                self.create(name).and_then(|()| quota::limit(&path, name, book::limit(terms)))
+            }
+            Work::Change(terms) => quota::limit(&path, name, book::limit(terms)),
+            Work::Remove => self.check().and_then(|()| quota::remove(&path, name)),
         };
         // The control plane acts on the answer, so it must survive a loss of power.
         let synced = done.and_then(|()| File::open(&self.path)?.sync_all());
         synced.map_err(|error| format!("{}: {error}", self.path.display()))
     }
 
-    /// Creates a volume that every user can write to. An existing one is not touched.
-    fn create(&self, name: &str) -> io::Result<()> {
+    /// Records that this directory has the volumes.
+    pub(super) fn adopt(&self) -> io::Result<()> {
         self.prepare()?;
         let inode = fs::metadata(&self.path)?.ino();
-        write(&self.record, &Record { format: FORMAT, path: self.path.clone(), inode })?;
+        write(&self.record, &Record { format: FORMAT, path: self.path.clone(), inode })
+    }
+
+    /// Creates a volume that every user can write to. An existing one is not touched.
+    fn create(&self, name: &str) -> io::Result<()> {
+        self.adopt()?;
         let volume = self.path.join(name);
         match fs::symlink_metadata(&volume) {
             Ok(found) if found.is_dir() => return Ok(()),
@@ -115,10 +142,8 @@ impl Directory {
         }
         // It gets its name last, so that a volume with that name has its permissions.
         let unfinished = self.path.join(format!(".{name}"));
-        match fs::create_dir(&unfinished) {
-            Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
-            _ => {}
-        }
+        quota::remove(&unfinished, name)?;
+        quota::create(&unfinished, name)?;
         fs::set_permissions(&unfinished, Permissions::from_mode(0o777))?;
         fs::rename(unfinished, volume)
     }

@@ -1,8 +1,9 @@
 //! Keeps the [`Book`] of the local volumes up to date, and their terms on disk.
 
-use super::book::{Book, Filling, Measured};
+use super::book::{self, Book, Filling, Measured};
 use super::directory::Directory;
 use super::plan::{Work, offer};
+use super::quota;
 use crate::disk_usage::{DiskUsage, tree};
 use crate::machine::Level;
 use crate::record::replace;
@@ -24,6 +25,8 @@ const FORMAT: u32 = 1;
 /// Interval between readings of the free space while pods have volumes, and otherwise.
 const PERIOD: Duration = Duration::from_secs(1);
 const IDLE_PERIOD: Duration = Duration::from_secs(5);
+/// For how long the count of a quota replaces a walk through the files. Their owner can take them out of its project.
+const TRUST: Duration = Duration::from_secs(600);
 /// Maximum number of volumes that are measured at once.
 const MEASUREMENTS: usize = 8;
 
@@ -119,10 +122,59 @@ impl Ledger {
         self.0.offer.subscribe()
     }
 
+    pub(super) fn directory(&self) -> Result<&Directory, &'static str> {
+        self.0.directory.as_ref().ok_or("this node has no local volumes: set --local-volumes-dir")
+    }
+
+    /// The bytes that the volumes use, as far as they are measured.
+    pub(crate) fn uses(&self) -> BTreeMap<String, u64> {
+        let book = self.0.book.lock();
+        book.accounts.iter().filter_map(|(name, it)| Some((name.clone(), it.measured?.usage.bytes))).collect()
+    }
+
+    /// Notes that something other than a pod writes to a volume.
+    pub(super) fn note_use(&self, name: &str) {
+        if let Some(account) = self.0.book.lock().accounts.get_mut(name) {
+            account.was_used = true;
+        }
+    }
+
+    /// Fails unless there is room for a volume that comes from another node. With `arrival`, it gets these terms and that directory.
+    pub(super) fn admit(
+        &self,
+        name: &str,
+        needed: &Terms,
+        arrival: Option<(&Terms, &Path)>,
+    ) -> Result<(), String> {
+        let (directory, _turn) = (self.directory()?, self.0.turn.lock());
+        self.read_disk(directory)?;
+        self.0.book.lock().refusal(name, needed).map_or(Ok(()), Err)?;
+        let Some((terms, path)) = arrival else { return Ok(()) };
+        let create = || directory.adopt().and_then(|()| quota::create(path, name));
+        self.store(name, terms, || create().map_err(|error| format!("{}: {error}", path.display())))
+    }
+
+    /// Sets the hard limit of a volume again, since a loss of power may have undone its last change.
+    fn restore_limit(&self, directory: &Directory, name: &str) {
+        let (path, _turn) = (directory.path().join(name), self.0.turn.lock());
+        let terms = self
+            .0
+            .book
+            .lock()
+            .accounts
+            .get(name)
+            .filter(|it| it.measured.is_none())
+            .and_then(|it| it.terms.clone());
+        if let Some(Err(error)) =
+            terms.filter(|_| path.exists()).map(|terms| quota::limit(&path, name, book::limit(&terms)))
+        {
+            tracing::warn!(volume = name, %error, "cannot set the quota of a local volume");
+        }
+    }
+
     /// Carries out a request. Blocks, and can be repeated.
     pub(super) fn carry_out(&self, name: &str, work: &Work) -> Result<(), String> {
-        let directory =
-            self.0.directory.as_ref().ok_or("this node has no local volumes: set --local-volumes-dir")?;
+        let directory = self.directory()?;
         let done = match work {
             Work::Remove => directory.carry_out(name, work),
             Work::Create(terms) | Work::Change(terms) => {
@@ -179,18 +231,34 @@ impl Ledger {
     }
 
     /// Measures a volume. Blocks.
-    fn measure(&self, name: &str) {
+    pub(super) fn measure(&self, name: &str) {
         let Some(directory) = &self.0.directory else { return };
         let (began, written) = (Instant::now(), self.0.book.lock().written);
-        if let Some(account) = self.0.book.lock().accounts.get_mut(name) {
+        self.restore_limit(directory, name);
+        let agreed_at = self.0.book.lock().accounts.get_mut(name).and_then(|account| {
             account.was_used = false;
-        }
-        let path = directory.path().join(name);
-        let usage =
-            path.canonicalize().map_or(DiskUsage::default(), |path| tree(&path, None, &mounts_below(&path)));
+            account.agreed_at.filter(|at| at.elapsed() < TRUST)
+        });
+        let path = directory.find(name);
+        let walk = || {
+            path.canonicalize().map_or(DiskUsage::default(), |path| tree(&path, None, &mounts_below(&path)))
+        };
+        let (usage, agreed_at) = quota::used(&path, name).zip(agreed_at).map_or_else(
+            || {
+                let found = walk();
+                (
+                    found,
+                    quota::used(&path, name)
+                        .is_some_and(|counted| counted.bytes >= found.bytes)
+                        .then_some(began),
+                )
+            },
+            |(counted, at)| (counted, Some(at)),
+        );
         let mut book = self.0.book.lock();
         if let Some(account) = book.accounts.get_mut(name) {
             account.note(Measured { usage, written, at: Instant::now(), took: began.elapsed() });
+            account.agreed_at = agreed_at;
         }
         publish(&self.0.remarkable, book.remarkable(Instant::now()));
     }

@@ -4,7 +4,10 @@
 mod book;
 mod directory;
 mod ledger;
+mod pieces;
 mod plan;
+mod quota;
+mod transfer;
 
 use crate::api::Api;
 use crate::volumes::Volumes;
@@ -23,6 +26,7 @@ use tokio::sync::Mutex;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
+pub(crate) use transfer::{PIECE, Transfers};
 
 /// Interval between checks of the Node object.
 const PERIOD: Duration = Duration::from_secs(60);

@@ -6,6 +6,7 @@ use crate::volume::local::terms;
 use jiff::Timestamp;
 use serde_json::Value;
 use skep_object::json::text;
+use skep_object::local_moves::is_under_way;
 use skep_object::local_volumes::{Request, Terms};
 
 /// The released volume that has the least time left, if the node needs room and no other volume is making room already.
@@ -18,7 +19,7 @@ pub(super) fn first_to_make_room<'a>(node: &Node, volumes: &'a [Volume]) -> Opti
     let here = volumes
         .iter()
         .map(|volume| &volume.tree)
-        .filter(|volume| !is_outside(node, volume) && !is_stuck(volume));
+        .filter(|volume| !is_outside(node, volume) && !is_stuck(volume) && !is_under_way(volume));
     let order = |volume: &&Value| (!is_purged(volume), terms::kept_until(volume).unwrap_or(Timestamp::MAX));
     here.filter(|volume| is_purged(volume) || is_released(volume)).min_by_key(order).map(name)
 }

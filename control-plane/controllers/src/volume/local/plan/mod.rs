@@ -10,6 +10,7 @@ use existing::{first_to_make_room, upkeep};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 use skep_object::json::text;
+use skep_object::local_moves::is_under_way;
 use skep_object::local_volumes::{Request, Requests, is_volume_name};
 use std::collections::BTreeMap;
 
@@ -77,6 +78,8 @@ enum Need<'a> {
     Create(&'a Claim),
     /// It exists and is in use, or its data is kept.
     Keep(&'a Volume),
+    /// It is between two nodes, so only the move may touch it.
+    Moving,
     /// It is being deleted.
     Remove(&'a Value),
     /// There were requests for it, but nobody needs it any more.
@@ -89,8 +92,10 @@ fn needs<'a>(
     volumes: &'a [Volume],
     progress: &Progress,
 ) -> BTreeMap<String, Need<'a>> {
-    let need = |volume: &'a Volume| {
-        if is_purged(&volume.tree) { Need::Remove(&volume.tree) } else { Need::Keep(volume) }
+    let need = |volume: &'a Volume| match &volume.tree {
+        tree if is_under_way(tree) => Need::Moving,
+        tree if is_purged(tree) => Need::Remove(tree),
+        _ => Need::Keep(volume),
     };
     let mut needs: BTreeMap<String, Need<'a>> = volumes
         .iter()
@@ -134,6 +139,7 @@ pub(super) fn plan(
             Need::Create(claim) => planner.create(name, claim),
             Need::Keep(volume) => planner.keep(name, volume),
             Need::Remove(volume) => planner.remove(name, volume),
+            Need::Moving => planner.withdraw(name),
             Need::Discard => planner.discard(name),
         }
     }

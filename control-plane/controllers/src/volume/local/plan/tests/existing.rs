@@ -224,3 +224,15 @@ fn retained_data_stays_if_its_object_is_deleted_during_a_change() {
         }
     }
 }
+
+#[test]
+fn a_volume_that_moves_is_neither_changed_nor_removed() {
+    let mut expired = volume("Released");
+    expired["metadata"]["annotations"][KEPT_UNTIL] = now().to_string().into();
+    let mut purged = expired.clone();
+    purged["metadata"]["deletionTimestamp"] = now().to_string().into();
+    for mut world in [World::growing("3Gi"), World::new(expired), World::new(purged)] {
+        world.volumes[0].tree["metadata"]["annotations"][skep_object::local_moves::MOVE] = "{}".into();
+        assert_eq!((world.settle(), world.asked.len(), world.node.requests.len()), (vec![], 0, 0));
+    }
+}

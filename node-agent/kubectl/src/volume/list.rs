@@ -1,0 +1,67 @@
+//! `kubectl skep volume list`.
+
+use super::{claim_of, local_volumes, name, plan, size_text, uses};
+use crate::output::{self, printable_line, warning};
+use crate::{AT_ONCE, Output, render};
+use anyhow::{Result, ensure};
+use futures::StreamExt as _;
+use serde_json::{Value, json};
+use skep_client::HttpClient;
+use skep_object::json::{annotation, text};
+use skep_object::local_moves::{Move, Phase};
+use skep_object::local_volumes::{KEPT_UNTIL, NODE};
+use std::collections::{BTreeMap, BTreeSet};
+
+fn node_of(volume: &Value) -> &str {
+    annotation(volume, NODE).unwrap_or_default()
+}
+
+fn state(volume: &Value) -> String {
+    match (Move::read(volume), annotation(volume, KEPT_UNTIL)) {
+        (Ok(Some(Move { phase: Phase::Copying | Phase::Copied, to, .. })), _) => {
+            format!("moving to {}", to.node)
+        }
+        (Ok(Some(Move { phase: Phase::Returning, .. })), _) => "move called off".to_owned(),
+        (Err(_), _) => "move unknown".to_owned(),
+        (_, Some(end)) => format!("kept until {end}"),
+        _ => text(volume, "/status/phase").to_lowercase(),
+    }
+}
+
+pub(super) async fn run(client: &HttpClient, namespace: Option<&str>, output: Output) -> Result<()> {
+    let mut volumes = local_volumes(client).await?;
+    volumes.retain(|volume| namespace.is_none_or(|namespace| claim_of(volume).0 == namespace));
+    volumes.sort_by(|one, other| claim_of(one).cmp(&claim_of(other)));
+    let answers = futures::stream::iter(BTreeSet::from_iter(volumes.iter().map(node_of)))
+        .map(|node| async move { (node, uses(client, node).await) });
+    let answers: BTreeMap<_, _> = answers.buffered(AT_ONCE).collect().await;
+    let (mut rows, mut objects) = (render::table(&["CLAIM", "NODE", "SIZE", "USED", "STATE"]), Vec::new());
+    for volume in &volumes {
+        let ((namespace, claim), node) = (claim_of(volume), node_of(volume));
+        let used = answers.get(node).and_then(|answer| answer.as_ref().ok()?.get(name(volume)).copied());
+        let size = text(volume, "/spec/capacity/storage");
+        let row = [
+            &format!("{namespace}/{claim}"),
+            node,
+            size,
+            &used.map_or("?".to_owned(), size_text),
+            &state(volume),
+        ];
+        rows.push(row.map(printable_line).into());
+        objects.push(json!({
+            "volume": name(volume), "namespace": namespace, "claim": claim, "node": node, "size": size, "usedBytes": used,
+            "state": state(volume), "keptUntil": annotation(volume, KEPT_UNTIL),
+        }));
+    }
+    let text = match output {
+        Output::Table => render::lines(&rows),
+        Output::Json => format!("{:#}\n", Value::from(objects)),
+    };
+    output::write(&mut std::io::stdout(), &text)?;
+    volumes.iter().filter_map(plan::unfinished).for_each(|text| eprintln!("{}", warning(&text)));
+    for error in answers.values().filter_map(|answer| answer.as_ref().err()) {
+        eprintln!("{}", warning(&format!("{error:#}")));
+    }
+    ensure!(answers.values().all(Result::is_ok), "the use of some volumes is unknown");
+    Ok(())
+}
