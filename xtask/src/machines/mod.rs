@@ -83,6 +83,12 @@ const MAINTENANCE: &[Check] = &[
     check("connectivity", "pods are reached as before", 120),
 ];
 
+/// Other packages of the distribution change.
+const NEIGHBOURS: &[Check] = &[
+    check("new_containerd", "a new containerd takes over and touches no container", 60),
+    check("logind", "a shutdown waits for pods beside unattended-upgrades", 120),
+];
+
 /// It is removed.
 const REMOVAL: &[Check] = &[
     check("reset", "skep reset leaves nothing behind", 180),
@@ -139,7 +145,7 @@ fn in_container(layout: &Layout, system: &System, programs: &[Programs]) -> Resu
     let step = Step::begin(format!("starting {} in a container", SUITES[0].title));
     let mut machine = Machine::in_container(layout, system, "container", &network.branch(1)?, &files)?;
     step.done("");
-    for check in [&[UDEV_WORKS], INSTALLATION, REMOVAL].into_iter().flatten() {
+    for check in [&[UDEV_WORKS], INSTALLATION, NEIGHBOURS, REMOVAL].into_iter().flatten() {
         run(&mut machine, check, &[])?;
     }
     machine.discard()?;

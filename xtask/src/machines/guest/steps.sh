@@ -229,6 +229,48 @@ containers() {
         { xargs grep -hs $'^NSpid:.*\t1$' || true; } | sort
 }
 
+runs_installed_containerd() { [ "/proc/$(systemctl show --value --property=MainPID skep-containerd)/exe" -ef /usr/bin/containerd ]; }
+
+# Another build of containerd is installed.
+step_new_containerd() {
+    local before
+    before=$(containers)
+    [ "$before" ] || fail "no container runs"
+    cp /usr/bin/containerd /usr/bin/containerd.new
+    mv /usr/bin/containerd.new /usr/bin/containerd
+    await 60 "the restart of containerd" runs_installed_containerd
+    await 60 "the copy of containerd" test /usr/bin/containerd -ef /var/lib/skep/containerd/programs/containerd
+    same "the processes of containers" "$before" containers
+    await 60 "skep status" skep status
+}
+
+says() { [[ $("${@:2}" 2>&1 | tr -s ' \n' ' ') == *$1* ]] || fail "${*:2} does not say: $1"; }
+
+# The file of unattended-upgrades does not shorten the delay of logind. Another one does, and pods still end before the machine.
+step_logind() {
+    local dir=/etc/systemd/logind.conf.d login=(org.freedesktop.login1 /org/freedesktop/login1 org.freedesktop.login1.Manager)
+    local theirs=$dir/unattended-upgrades-logind-maxdelay.conf guard=/run/systemd/system/poweroff.target.d
+    mkdir -p $dir $guard
+    printf '%s\n' '[Login]' InhibitDelayMaxSec=30 >$theirs
+    echo 'shutdown-grace-period: 60s' >/etc/skep/config.yaml.d/shutdown.yaml
+    systemctl restart systemd-logind skep-agent
+    await 60 "the delay" says 't 60000000' busctl get-property "${login[@]}" InhibitDelayMaxUSec
+    await 60 "the lock" says skep-agent systemd-inhibit --list
+    mv $theirs $dir/zzz.conf
+    systemctl restart systemd-logind skep-agent
+    await 60 "the shorter delay" says 'a shutdown waits only 30 of 60 s' skep status
+    # After the delay, systemd refuses, and logind cancels the shutdown.
+    printf '%s\n' '[Unit]' RefuseManualStart=yes >$guard/refuse.conf
+    systemctl daemon-reload
+    busctl call "${login[@]}" PowerOff b false
+    await 60 "the end of pods" says 'imminent node shutdown' kubectl get pods --output json
+    await 60 "the cancellation" says 'b false' busctl get-property "${login[@]}" PreparingForShutdown
+    rm -r $dir/zzz.conf $guard /etc/skep/config.yaml.d/shutdown.yaml
+    systemctl stop systemd-logind
+    systemctl restart skep-agent
+    await 60 "the end of the condition" says 'ShutdownGracePeriodLimited False' kubectl describe node
+}
+
 step_upgrade() {
     local before
     before=$(containers)
