@@ -427,8 +427,9 @@ mod tests {
         let (bpf_object, cgroup_root) = (Some("/o".into()), Some("/c".into()));
         let files = skep_machine::NodeFiles { bpf_object, cgroup_root, systemd_cgroup: true, ..files };
         let arguments = skep_machine::commands::agent(&cluster, &node, &files, &settings);
-        // The first has the right default, and the others are for an agent beside a kubelet.
-        let exempt = ["dns-kubeconfig", "role", "metrics-", "daemonset", "remove"];
+        // The first has the right default, `skep run agent` adds the next two, and the others are for an agent beside a kubelet.
+        let exempt =
+            ["dns-kubeconfig", "host-logins", "skep-program", "role", "metrics-", "daemonset", "remove"];
         skep_reference::settings::check_command_line(Daemon::Agent, &Flags::command(), &arguments, &exempt);
     }
 

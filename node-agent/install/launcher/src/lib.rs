@@ -3,6 +3,7 @@
 mod additions;
 mod bolt;
 pub mod containerd;
+mod containerd_start;
 mod damage;
 mod dns_user;
 mod logins;
@@ -66,7 +67,7 @@ pub fn run(paths: &Paths, program: Program, restrict_files: fn(&Paths, Role) -> 
                 node_files.containerd_socket.display()
             )
         }
-        Program::Containerd => containerd::run(paths, &settings, &record),
+        Program::Containerd => containerd_start::run(paths, &settings, &record),
         Program::Server if record.role == Role::Worker => {
             bail!(
                 "this machine has no server: to make it one, run the command that `skep token create --server --print-join-command` \

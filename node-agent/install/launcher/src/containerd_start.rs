@@ -1,0 +1,58 @@
+//! Prepares the files of containerd, and starts it.
+
+use crate::additions::Merged;
+use crate::containerd::{dump, findings};
+use crate::release::{self, Release};
+use crate::{damage, logins, registries_yaml, takeover};
+use anyhow::{Context, Result};
+use skep_host::programs::{self, exec};
+use skep_host::record::Record;
+use skep_host::secrets;
+use skep_machine::{Paths, Settings, files, proxy, registries};
+use std::ffi::OsString;
+use std::path::PathBuf;
+
+/// Writes containerd's configuration, and replaces this process by it; returns only when that fails.
+pub(super) fn run(paths: &Paths, settings: &Settings, record: &Record) -> Result<()> {
+    let node_files = paths.node();
+    let path = search_path(paths)?;
+    let (release, Merged { text, warnings, .. }) = takeover::choose(paths, Release::installed(paths, &path))?;
+    // The state is missing only at the first start after a boot, when no container runs. `root_path` puts layers elsewhere.
+    if !node_files.containerd_state.exists() && !text.contains("root_path") {
+        damage::repair(&node_files.containerd_root)?;
+    }
+    warnings.into_iter().chain(findings(paths)).for_each(|warning| eprintln!("{warning}"));
+    for dir in
+        [&node_files.cni_bin, &node_files.cni_conf, &node_files.containerd_root, &node_files.containerd_state]
+    {
+        std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
+    }
+    let wanted = registries_yaml::read(paths)?;
+    let hosts = wanted.hosts.with_mirrors(settings.values("registry-mirrors"));
+    for registry in registries::write(&paths.registries(), &hosts)? {
+        let file = paths.registries().join(&registry).join("hosts.toml");
+        eprintln!(
+            "the mirrors and CAs of {registry} are ignored, because {} was not written by skep: remove that file, or add them to it",
+            file.display()
+        );
+    }
+    logins::write(paths, &wanted.logins, || dump(&release.daemon, &text).map(|(all, _)| all))?;
+    release.offer_shim(paths)?;
+    let file = paths.containerd_config();
+    files::replace(&file, text.as_bytes(), secrets::mode(&text))?;
+    let proxy = proxy::environment(settings, &record.cluster, &record.node, |name| std::env::var(name).ok());
+    let mut variables: Vec<(&str, OsString)> =
+        proxy.into_iter().map(|(name, value)| (name, value.into())).collect();
+    variables.push(("PATH", path));
+    let arguments = [OsString::from("--config"), file.into()];
+    Err(exec(&release.daemon, &arguments, &variables))
+}
+
+/// The `PATH` for containerd. The link to the shim is the first, and then the directory of the installed containerd.
+fn search_path(paths: &Paths) -> Result<OsString> {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let own = programs::find(paths, "containerd").and_then(|program| Some(program.parent()?.to_owned()));
+    let first = [release::links(paths)].into_iter().chain(own);
+    let system = ["/usr/sbin", "/sbin"].map(PathBuf::from);
+    Ok(std::env::join_paths(first.chain(std::env::split_paths(&path)).chain(system))?)
+}
