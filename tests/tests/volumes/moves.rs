@@ -3,8 +3,9 @@
 use std::fs;
 use std::os::unix::fs::{MetadataExt, chown, symlink};
 use std::path::Path;
+use std::process::{Command, Stdio};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use skep_tests::{TestCluster, objects};
 
@@ -13,11 +14,24 @@ use super::{PODS, STATEFUL_SETS, directory, run};
 const CLAIM: &str = "data-store-0";
 const POD: &str = "store-0";
 
+fn plugin(cluster: &TestCluster, words: &str) -> Command {
+    let mut command = skep_tests::traffic::plugin(&cluster.config.kubeconfig());
+    command.env("HOME", &cluster.config.dir).arg("volume").args(words.split(' '));
+    command
+}
+
+/// Runs the command, which must succeed, and returns its output.
+fn volume(cluster: &TestCluster, words: &str) -> Result<String> {
+    let output = plugin(cluster, words).stderr(Stdio::inherit()).output()?;
+    ensure!(output.status.success(), "{words} failed");
+    Ok(String::from_utf8(output.stdout)?)
+}
+
 /// Runs the command, which must fail with this text.
 fn refused(cluster: &TestCluster, words: &str, expected: &str) -> Result<()> {
-    let output = cluster.kubectl_with(&Vec::from_iter(format!("skep volume {words}").split(' ')), "")?;
-    let error = output.stderr.split_whitespace().collect::<Vec<_>>().join(" ");
-    assert!(output.code == Some(1) && error.contains(expected), "{words}: {error}");
+    let output = plugin(cluster, words).output()?;
+    let error = String::from_utf8_lossy(&output.stderr).split_whitespace().collect::<Vec<_>>().join(" ");
+    assert!(output.status.code() == Some(1) && error.contains(expected), "{words}: {error}");
     Ok(())
 }
 
@@ -39,15 +53,12 @@ fn copies(volume: &Path) -> Result<usize> {
 
 /// Starts a move, calls `meanwhile` while the evicted pod is still running, and returns whether the move succeeds.
 fn move_to(cluster: &TestCluster, node: &str, meanwhile: impl FnOnce() -> Result<()>) -> Result<bool> {
-    let mut command = cluster.kubectl_background(&["skep", "volume", "move", CLAIM, "--to", node], "move")?;
+    let mut command = plugin(cluster, &format!("move {CLAIM} --to {node}")).spawn()?;
     let is_evicted = || !cluster.read(&format!("{PODS}/{POD}"))["metadata"]["deletionTimestamp"].is_null();
-    let errors = || fs::read_to_string(cluster.config.dir.join("move.err")).unwrap_or_default();
-    cluster.wait("the eviction", is_evicted).with_context(errors)?;
+    cluster.wait("the eviction", is_evicted)?;
     meanwhile()?;
     cluster.kubectl(&["delete", "pod", POD, "--grace-period=1", "--wait=false"])?;
-    let status = command.wait()?;
-    eprintln!("{}", errors());
-    Ok(status.success())
+    Ok(command.wait()?.success())
 }
 
 /// The agent of the second node dies during a move to it.
@@ -115,9 +126,7 @@ mod slow {
             "/api/v1/nodes/node-1/proxy/skep/volumes/{}/1",
             source.file_name().context("a name")?.display()
         );
-        cluster.wait("the reader's rights", || {
-            cluster.kubectl(&["skep", "volume", "list", "--as=reader"]).is_ok()
-        })?;
+        cluster.wait("the reader's rights", || volume(&cluster, "list --as=reader").is_ok())?;
         let sealed =
             cluster.kubectl_input(&["create", "--raw", &step, "-f", "-", "--as=reader"], r#""Seal""#);
         assert!(sealed.is_err_and(|error| format!("{error:#}").contains("Forbidden")));
@@ -128,18 +137,18 @@ mod slow {
         );
 
         interrupt(&cluster, &source)?;
-        let list = cluster.kubectl(&["skep", "volume", "list"])?;
+        let list = volume(&cluster, "list")?;
         assert!(list.contains("default/data-store-0   node-1   100Mi   9.0Mi   moving to node-2"), "{list}");
-        cluster.kubectl(&["skep", "volume", "move", CLAIM, "--cancel"])?;
+        volume(&cluster, &format!("move {CLAIM} --cancel"))?;
         expect(&cluster, 1, 1)?;
         start_second_agent(&cluster)?;
         assert_eq!(copies(&target)?, 1);
-        cluster.kubectl(&["skep", "volume", "move", CLAIM, "--cancel"])?;
+        volume(&cluster, &format!("move {CLAIM} --cancel"))?;
         assert_eq!(copies(&target)?, 0);
 
         interrupt(&cluster, &source)?;
         start_second_agent(&cluster)?;
-        cluster.kubectl(&["skep", "volume", "move", CLAIM, "--to", "node-2"])?;
+        volume(&cluster, &format!("move {CLAIM} --to node-2"))?;
         expect(&cluster, 2, 2)?;
         assert_eq!((copies(&source)?, copies(&target)?), (0, 1));
 
