@@ -152,10 +152,14 @@ impl Machine {
         self.run(&format!("systemctl {action} skep-server")).succeeded();
     }
 
-    fn report_ready(&self) -> Option<Value> {
+    pub(super) fn node_name(&self) -> Option<String> {
         let record: Value =
             serde_json::from_slice(&fs::read(self.at("/var/lib/skep/node.json")).ok()?).ok()?;
-        let (name, kubeconfig) = (record["node"]["name"].as_str()?, "/var/lib/skep/node/kubeconfig");
+        record["node"]["name"].as_str().map(str::to_owned)
+    }
+
+    fn report_ready(&self) -> Option<Value> {
+        let (name, kubeconfig) = (self.node_name()?, "/var/lib/skep/node/kubeconfig");
         // The node may exist.
         let _ =
             self.call(kubeconfig, Method::POST, "/api/v1/nodes", Some(&json!({"metadata": {"name": name}})));
@@ -177,6 +181,11 @@ impl Machine {
     #[track_caller]
     pub(super) fn create(&self, path: &str, object: &Value) {
         self.administer(Method::POST, path, Some(object), "409");
+    }
+
+    #[track_caller]
+    pub(super) fn delete(&self, path: &str) {
+        self.administer(Method::DELETE, path, None, "404");
     }
 
     /// Repeats a request until it succeeds or gets the `accepted` code.

@@ -24,9 +24,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::{env, thread};
 
-/// These sequences have every action. They restore a copy beside its cluster, restore a local file after a reset, and elect a server that
+/// These sequences have every action. They start a copy beside its cluster, restore a local file after a reset, and elect a server that
 /// was not given `gateway`. After a change of the draws, choose seeds with these steps again.
-const SEEDS: [u64; 2] = [20, 61];
+const SEEDS: [u64; 3] = [7, 15, 102];
 const STEPS: usize = 7;
 const MACHINES: usize = 3;
 /// A sequence mostly waits.

@@ -31,6 +31,7 @@ enum Action {
     LoseKeys,
     CloneServer,
     TryDefaults,
+    BringBack,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -67,8 +68,8 @@ impl<'a> Operator<'a> {
     /// Draws one of the possible steps, takes it, and checks the result.
     pub(super) fn step(&mut self) {
         use Action::{
-            CloneServer, FailOver, Join, LoseKeys, Prune, Purge, Rehearse, Reset, Restore, Snapshot,
-            TryDefaults, Upgrade, Write,
+            BringBack, CloneServer, FailOver, Join, LoseKeys, Prune, Purge, Rehearse, Reset, Restore,
+            Snapshot, TryDefaults, Upgrade, Write,
         };
         let servers = &self.world.servers;
         let is_free = |number: &usize| servers.iter().all(|server| server.machine != *number);
@@ -76,7 +77,9 @@ impl<'a> Operator<'a> {
         let (server, free) = (self.random.choose(servers).copied(), self.random.choose(&free).copied());
         let mut actions = Vec::from_iter(free.iter().flat_map(|_| [Restore, Restore, TryDefaults]));
         if let Some(server) = server {
-            actions.extend([Write, Write, Snapshot, Rehearse, Reset, Reset, Prune, Upgrade, LoseKeys]);
+            actions.extend([
+                Write, Write, Snapshot, Rehearse, Reset, Reset, Prune, Upgrade, LoseKeys, BringBack,
+            ]);
             actions.extend((self.world.members(server).len() == 1).then_some(Purge));
             actions
                 .extend(free.filter(|_| !self.world.machine(server).has_had_others()).map(|_| CloneServer));
@@ -102,6 +105,7 @@ impl<'a> Operator<'a> {
             LoseKeys => self.lose_keys(server.unwrap()),
             CloneServer => self.clone_server(number, server.unwrap()),
             TryDefaults => self.try_defaults(number),
+            BringBack => self.bring_back(server.unwrap()),
             Rehearse => self.rehearse(server.unwrap()),
             FailOver => self.fail_over(server.unwrap()),
             Write => self.by_server(server.unwrap(), Self::write),

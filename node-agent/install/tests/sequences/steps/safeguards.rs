@@ -4,6 +4,8 @@ use super::super::backups::{Site, Writes, snapshots};
 use super::super::machine::{Machine, eventually};
 use super::super::world::Server;
 use super::{FLAGS, Manner, Operator};
+use base64::{Engine, engine::general_purpose::STANDARD};
+use serde_json::json;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
@@ -151,6 +153,15 @@ impl Operator<'_> {
         self.expect_done(machine.run("skep-server new-keys"), "no key is missing");
         machine.systemctl("start");
         if lost.contains("ca") {
+            // As the start of the agent does, after the operator has removed the node's credentials.
+            fs::remove_dir_all(machine.at("/var/lib/skep/node")).unwrap();
+            let (name, address) = (machine.node_name().unwrap(), &machine.address);
+            let flags = format!("--node-name {name} --node-ip {address} --server https://{address}:6443");
+            machine
+                .run(&format!(
+                    "skep-server node-credentials --data-dir /var/lib/skep --out /var/lib/skep/node {flags}"
+                ))
+                .succeeded();
             // With another CA it is another cluster, whose snapshots replace none of the former one.
             self.world.servers.retain(|one| one.since != server.since);
             let writes = self.world.clusters[server.cluster].writes.clone();
@@ -168,7 +179,7 @@ impl Operator<'_> {
             copy.write(FLAGS, flags);
         }
         fs::create_dir_all(copy.at("/var/lib/skep")).unwrap();
-        for name in ["store", "pki", "node.json", "initial-size", "server-id"] {
+        for name in ["store", "pki", "node", "node.json", "initial-size", "server-id"] {
             let mut cp = std::process::Command::new("cp");
             cp.arg("-a").arg(original.at("/var/lib/skep").join(name)).arg(copy.at("/var/lib/skep"));
             assert!(cp.status().unwrap().success());
@@ -191,5 +202,20 @@ impl Operator<'_> {
         self.world.expect_kept(number, &name, &Writes::new());
         machine.run("skep reset --force").succeeded();
         self.world.expect_kept(number, "before-reset-", &Writes::new());
+    }
+
+    /// Deletes a namespace with a Secret of which no regular snapshot knows, and brings it back.
+    pub(super) fn bring_back(&mut self, server: Server) {
+        let (machine, name) = (self.world.machine(server), format!("step-{}", self.story.len()));
+        let namespace = format!("/api/v1/namespaces/{name}");
+        let data = json!({"value": STANDARD.encode(self.random.bytes(6))});
+        machine.create("/api/v1/namespaces", &json!({"metadata": {"name": name}}));
+        machine.create(&format!("{namespace}/secrets"), &json!({"metadata": {"name": "kept"}, "data": data}));
+        machine.delete(&namespace);
+        eventually(|| machine.get(&namespace).is_null().then_some(()).ok_or(format!("{name} still exists")));
+        let command = format!("skep snapshot bring-back namespace/{name}");
+        self.attempt(machine, &command, &[0, 1], 400);
+        machine.run(&command).succeeded();
+        assert_eq!(machine.get(&format!("{namespace}/secrets/kept"))["data"], data);
     }
 }
