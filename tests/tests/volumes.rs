@@ -126,7 +126,7 @@ fn pod_beyond_its_claim_waits_until_the_claim_grows(cluster: &TestCluster) -> Re
         let patch = json!({"spec": {"resources": {"requests": {"storage": size}}}}).to_string();
         cluster.kubectl(&["patch", "pvc", "data-store-0", "-p", &patch])
     };
-    resize("1Ei")?;
+    resize("900Ti")?;
     cluster.wait_event("data-store-0", "VolumeResizeFailed", "left for local volumes")?;
     resize("200Mi")?;
     cluster.wait_pod_ready("store-0")?;
