@@ -99,7 +99,7 @@ pub enum SnapshotError {
     )]
     Refused(Status),
     /// A new file would leave too little free space.
-    #[error("{path} needs {} MiB more free space: free disk space, or set snapshot-dir", missing.div_ceil(1 << 20))]
+    #[error("{path} needs {} MiB more room: free space on its disk", missing.div_ceil(1 << 20))]
     NoRoom {
         /// The directory.
         path: PathBuf,

@@ -101,11 +101,18 @@ pub(super) fn had_volume(item: &Item) -> bool {
     item.kind() == CLAIMS && matches!(item.text("/status/phase"), "Bound" | "Lost")
 }
 
+fn is_token(item: &Item) -> bool {
+    item.kind() == ("core", "secrets") && item.text("type") == token_secret::TYPE
+}
+
 /// Whether `--overwrite` replaces an object.
 pub(super) fn is_replaceable(item: &Item, root: &Item) -> bool {
     let is_asked_for = item.uid() == root.uid()
         || root.kind() == NAMESPACES && item.kind() != DEFINITIONS && !is_history(item);
-    is_asked_for && !matches!(item.kind(), CLAIMS | VOLUMES | ("core", "pods") | ("batch", "jobs"))
+    // The token of a Secret would be revoked.
+    is_asked_for
+        && !is_token(item)
+        && !matches!(item.kind(), CLAIMS | VOLUMES | ("core", "pods") | ("batch", "jobs"))
 }
 
 /// `first`, and each of `all` that is `related` to one that was found.
@@ -220,7 +227,7 @@ pub(super) fn body(item: &Item) -> (Value, Option<String>) {
             }
             note = Some("starts from the beginning".to_owned());
         }
-        ("core", "secrets") if item.text("type") == token_secret::TYPE => {
+        _ if is_token(item) => {
             remove(&mut object, "/data", &["token", "ca.crt"]);
             remove(&mut object, "/metadata/annotations", &["kubernetes.io/service-account.uid"]);
             note = Some("gets a new token: replace the copies outside the cluster".to_owned());
