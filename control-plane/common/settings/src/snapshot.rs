@@ -14,7 +14,7 @@ pub enum ObjectCommand {
         what: Option<String>,
         /// Where the objects are.
         #[command(flatten)]
-        place: Place,
+        source: ObjectSource,
         /// Output format [default: yaml for an object, else name]
         #[arg(short, long, value_name = "FORMAT", value_parser = ["name", "yaml", "json"])]
         output: Option<String>,
@@ -25,7 +25,7 @@ pub enum ObjectCommand {
 
 /// Where objects are looked for.
 #[derive(Debug, clap::Args)]
-pub struct Place {
+pub struct ObjectSource {
     /// Namespace [default: default for an object, all for a list]
     #[arg(short, long, value_name = "NAME")]
     pub namespace: Option<String>,
@@ -43,7 +43,7 @@ pub struct BringBack {
     pub what: String,
     /// Where the object is.
     #[command(flatten)]
-    pub place: Place,
+    pub source: ObjectSource,
     /// Replace the object, or the objects of the namespace, if they exist. Claims, pods and Jobs are never replaced
     #[arg(long)]
     pub overwrite: bool,

@@ -14,7 +14,7 @@ use skep_apiserver::administrators::LocalServer;
 use skep_apiserver::snapshots::{self, Name, deleted};
 use skep_backup::Access;
 use skep_settings::import::PROBLEMS_FOUND;
-use skep_settings::snapshot::{ObjectCommand, Place};
+use skep_settings::snapshot::{ObjectCommand, ObjectSource};
 use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
@@ -35,7 +35,7 @@ struct Query<'a> {
 }
 
 impl<'a> Query<'a> {
-    fn new(what: Option<&'a str>, place: &'a Place) -> Query<'a> {
+    fn new(what: Option<&'a str>, source: &'a ObjectSource) -> Query<'a> {
         let (kind, name) = what
             .and_then(|what| what.split_once('/'))
             .map_or((what, None), |(kind, name)| (Some(kind), Some(name)));
@@ -43,7 +43,7 @@ impl<'a> Query<'a> {
             .and_then(|kind| find_kind(kind, &[]))
             .is_some_and(|(group, plural)| (&*group, &*plural) == NAMESPACES);
         let namespace =
-            name.filter(|_| is_namespace).or(place.namespace.as_deref()).or(name.map(|_| "default"));
+            name.filter(|_| is_namespace).or(source.namespace.as_deref()).or(name.map(|_| "default"));
         Query { kind, name, namespace }
     }
 
@@ -85,17 +85,17 @@ impl Files {
     pub(super) async fn run(&self, command: ObjectCommand) -> Result<()> {
         match command {
             ObjectCommand::List => print(&self.list()?),
-            ObjectCommand::Get { what, place, output } => {
-                let query = Query::new(what.as_deref(), &place);
-                let all = self.find(&query, place.from.as_deref()).await?;
+            ObjectCommand::Get { what, source, output } => {
+                let query = Query::new(what.as_deref(), &source);
+                let all = self.find(&query, source.from.as_deref()).await?;
                 print(&render(&query, &query.select(&all), output.as_deref())?)
             }
             ObjectCommand::BringBack(flags) => {
-                let query = Query::new(Some(&flags.what), &flags.place);
+                let query = Query::new(Some(&flags.what), &flags.source);
                 ensure!(query.name.is_some(), "name one object as KIND/NAME, such as namespace/shop");
                 let connected = LocalServer::new(&self.data_dir, None).and_then(|server| server.connect());
                 let (_, client) = connected.context("run this command as root on a server")?;
-                let all = self.find(&query, flags.place.from.as_deref()).await?;
+                let all = self.find(&query, flags.source.from.as_deref()).await?;
                 let root = query.select(&all).pop().context("the object is missing")?;
                 if !Work::run(&client, &flags, root, &all).await? {
                     std::process::exit(PROBLEMS_FOUND);
