@@ -479,7 +479,12 @@ async fn a_claim_gets_a_local_volume_on_a_node_with_enough_space() {
     let at_once = DeleteOptions { grace_period_seconds: Some(0), ..DeleteOptions::default() };
     root.delete(&pods.object("p"), &at_once).await.unwrap();
     root.delete(&claims.object("data"), &DeleteOptions::default()).await.unwrap();
-    wait::until("the volume is deleted with its claim", async || view.get("", &name).is_none()).await;
+    wait_for(&view, &name, |volume| volume["metadata"]["annotations"][local_volumes::KEPT_UNTIL].is_string())
+        .await;
+    root.delete(&Collection::core("persistentvolumes").object(&name), &DeleteOptions::default())
+        .await
+        .unwrap();
+    wait::until("the volume is purged", async || view.get("", &name).is_none()).await;
 }
 
 /// A pod with a claim from the template `gpu`.
