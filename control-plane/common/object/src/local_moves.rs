@@ -22,9 +22,9 @@ pub struct Move {
     /// How far it has come.
     pub phase: Phase,
     /// The source.
-    pub from: Place,
+    pub from: VolumePlace,
     /// The target.
-    pub to: Place,
+    pub to: VolumePlace,
     /// What the volume needed when the move began.
     pub needs: Needs,
 }
@@ -40,7 +40,7 @@ pub struct Needs {
 
 /// Where a volume is.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Place {
+pub struct VolumePlace {
     /// The node's name.
     pub node: String,
     /// The value of its label `kubernetes.io/hostname`.

@@ -4,7 +4,7 @@ use super::{claim_of, command, name};
 use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::{Value, json};
 use skep_object::json::{annotation, list, text};
-use skep_object::local_moves::{MOVE, Move, Phase, Place};
+use skep_object::local_moves::{MOVE, Move, Phase, VolumePlace};
 use skep_object::local_volumes::{LocalVolumes, NODE};
 use skep_object::well_known::HOSTNAME;
 
@@ -25,14 +25,14 @@ pub(super) fn find<'a>(volumes: &'a [Value], namespace: &str, wanted: &str) -> R
 }
 
 /// Where a node would have a volume.
-fn place(volume: &Value, node: &Value) -> Result<Place> {
+fn place(volume: &Value, node: &Value) -> Result<VolumePlace> {
     let directory = LocalVolumes::read(node).with_context(|| {
         format!(
             "node {} offers no local volumes: set its local-volumes-dir, or see its agent's log",
             name(node)
         )
     })?;
-    Ok(Place {
+    Ok(VolumePlace {
         node: name(node).to_owned(),
         hostname: node["metadata"]["labels"][HOSTNAME].as_str().unwrap_or(name(node)).to_owned(),
         path: format!("{}/{}", directory.path.trim_end_matches('/'), name(volume)),
@@ -40,7 +40,7 @@ fn place(volume: &Value, node: &Value) -> Result<Place> {
 }
 
 /// The two places of a new move between these nodes.
-pub(super) fn places(volume: &Value, source: &Value, target: &Value) -> Result<(Place, Place)> {
+pub(super) fn places(volume: &Value, source: &Value, target: &Value) -> Result<(VolumePlace, VolumePlace)> {
     let is_kept = is_bound(volume) && text(volume, "/metadata/deletionTimestamp").is_empty();
     ensure!(
         is_kept,
@@ -58,7 +58,7 @@ pub(super) fn places(volume: &Value, source: &Value, target: &Value) -> Result<(
         "node {0} takes no pods: run `kubectl uncordon {0}`",
         name(target)
     );
-    Ok((Place { hostname: text(volume, HOST).to_owned(), ..from }, place(volume, target)?))
+    Ok((VolumePlace { hostname: text(volume, HOST).to_owned(), ..from }, place(volume, target)?))
 }
 
 /// The names of the claims of a pod, and whether each ends with the pod.
@@ -128,7 +128,7 @@ pub(super) fn patch(volume: &Value, state: &Move) -> Value {
 }
 
 /// The place of the copy that does not count, once that is decided.
-pub(super) fn abandoned(state: &Move) -> &Place {
+pub(super) fn abandoned(state: &Move) -> &VolumePlace {
     if matches!(state.phase, Phase::Returning | Phase::Returned) { &state.to } else { &state.from }
 }
 
