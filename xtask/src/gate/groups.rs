@@ -294,6 +294,11 @@ pub(super) fn power(gate: &Gate) -> Result<()> {
     machines::test_power(&gate.layout, gate.long)
 }
 
+pub(super) fn volumes(gate: &Gate) -> Result<()> {
+    let database = |file: &std::path::Path| super::databases::POSTGRESQL.archive(&gate.layout, file);
+    machines::test_volumes(&gate.layout, gate.long, &database)
+}
+
 pub(super) fn restore(gate: &Gate) -> Result<()> {
     machines::test_restore(&gate.layout, gate.long)
 }

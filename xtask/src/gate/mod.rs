@@ -220,6 +220,7 @@ pub const GROUPS: &[Group] = &[
     part("restore", "a lost machine is rebuilt from S3 by the manual", groups::restore),
     part("upgrade", "two machines are upgraded from the last release", groups::upgrade),
     part("arm", "two ARM64 machines join a server", groups::arm),
+    group("volumes", "PostgreSQL fills, grows and moves on each file system", Stage::Long, groups::volumes),
     group("store", "the tests of the store, optimized for its large samples", Stage::Long, groups::store),
     group("sequences", "200 sequences of an operator's steps lose no data", Stage::Long, groups::sequences),
     group(
@@ -450,6 +451,7 @@ mod tests {
         let parts =
             ["debian", "three-servers", "crowded", "runtimes", "power", "small", "restore", "upgrade", "arm"];
         let others = [
+            "volumes",
             "store",
             "sequences",
             "busy",

@@ -21,6 +21,7 @@ mod small;
 mod system;
 pub mod table;
 mod upgrade;
+mod volumes;
 mod workspace;
 
 use std::fs;
@@ -234,6 +235,17 @@ pub fn test_power(layout: &Layout, long: bool) -> Result<()> {
 pub fn test_restore(layout: &Layout, long: bool) -> Result<()> {
     ensure_host()?;
     restore::test(layout, long)
+}
+
+/// Tests local volumes on each file system; with `long`, with optimized programs under emulation. `database` writes the image of
+/// PostgreSQL to a file, and returns its reference.
+///
+/// # Errors
+/// As [`test()`].
+pub fn test_volumes(layout: &Layout, long: bool, database: &dyn Fn(&Path) -> Result<String>) -> Result<()> {
+    ensure_host()?;
+    container::ensure_kernel()?;
+    volumes::test(layout, long, database)
 }
 
 /// Tests the machine with little memory, always with optimized programs.

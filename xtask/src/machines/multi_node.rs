@@ -70,7 +70,7 @@ pub(super) fn in_containers(
 }
 
 /// `start` gets the number and the name of each machine.
-fn with_machines(
+pub(super) fn with_machines(
     count: usize,
     start: impl Fn(&Network, usize, &str) -> Result<Machine>,
     scenario: impl FnOnce(&Network, &mut [Machine]) -> Result<()>,

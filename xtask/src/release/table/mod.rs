@@ -98,6 +98,7 @@ pub(super) const STEPS: &[Step] = &[
     step(Periodic, "cargo-install", "`cargo install` of all crates", Call(artifacts::install_all_crates)),
 
     step(Periodic, "power", "ten losses of power", long!("power")),
+    step(Periodic, "volumes", "local volumes on each file system", long!("volumes")),
     step(Periodic, "crowded", "firewalld, Docker, WireGuard, NFS", long!("crowded")),
     step(Periodic, "runtimes", "crun, a machine's own containerd", long!("runtimes")),
     step(Periodic, "small", "a machine with 384 MiB", long!("small")),
