@@ -214,9 +214,10 @@ impl SockDiag {
         Ok(found)
     }
 
-    /// The cookies of all sockets of a protocol that have a port, except listeners.
+    /// The cookies of all open sockets of a protocol that have a port, except listeners. A closed TCP socket stays for a while, without an inode.
     pub(crate) fn cookies(&self, protocol: u8) -> io::Result<Vec<u64>> {
-        Ok(self.in_states(protocol, 0xfff & !LISTENING)?.iter().map(SocketInfo::cookie).collect())
+        let all = self.in_states(protocol, 0xfff & !LISTENING)?;
+        Ok(all.iter().filter(|socket| socket.inode != 0).map(SocketInfo::cookie).collect())
     }
 
     /// The ports of TCP listeners, in network byte order.
