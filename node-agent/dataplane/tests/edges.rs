@@ -312,15 +312,17 @@ fn expired_connections_release_their_ports() {
 #[test]
 fn closed_connections_release_their_ports_after_seconds() {
     both(|sandbox, p| {
+        // A FIN counts only with a number after that of the SYN.
+        let numbered = |packet: Packet, flags| packet.with_numbers(u32::from(flags & SYN == 0), 1);
         let node = Node::new(sandbox);
         set_snat_ports(sandbox, &(61_000..=61_000));
         let send = |sport, flags| {
             let packet = Packet::tcp(Ip::new(p.pod_a, p.outside), sport, 443, flags);
-            run(sandbox, "skep_to_net", node.uplink, &packet)
+            run(sandbox, "skep_to_net", node.uplink, &numbered(packet, flags))
         };
         let receive = |flags| {
             let packet = Packet::tcp(Ip::new(p.outside, p.node), 443, 61_000, flags);
-            run(sandbox, "skep_from_net", node.uplink, &packet).1.dst()
+            run(sandbox, "skep_from_net", node.uplink, &numbered(packet, flags)).1.dst()
         };
         send(40_000, SYN);
         assert_eq!([SYN | ACK, ACK].map(receive), [p.pod_a; 2]);
