@@ -231,10 +231,12 @@ pub(super) fn sequences(gate: &Gate) -> Result<()> {
     gate.nextest_with("package(=skep) and test(/^sequences::/)", "--no-capture", &count)
 }
 
-/// One test at a time, so that the fill levels are printed, and the neighbours leave CPU time.
+/// One test at a time, so that the fill levels are printed, and the neighbours leave CPU time. The test of large policies is a neighbour
+/// itself, and needs the room that the others would take.
 pub(super) fn busy(gate: &Gate) -> Result<()> {
     prepare_clusters(gate)?;
-    let tests = "package(skep-tests) and kind(test) and test(/^(services|matrix|dual_stack|network_policy|host::dns)::/)";
+    let tests = "package(skep-tests) and kind(test) and test(/^(services|matrix|dual_stack|network_policy|host::dns)::/) \
+                 and not test(/^network_policy::large::/)";
     gate.nextest_with(tests, "--no-capture", &[(crate::busy::VARIABLE, "1".to_owned())])
 }
 
