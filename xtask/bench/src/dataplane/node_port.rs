@@ -47,6 +47,8 @@ impl Segment {
             frame[IP + 12 + 4 * at..][..4].copy_from_slice(&end.ip().octets());
             frame[TCP + 2 * at..][..2].copy_from_slice(&end.port().to_be_bytes());
         }
+        // Each side begins with the sequence number 0, which its SYN takes.
+        (frame[TCP + 7], frame[TCP + 11]) = (u8::from(flags & SYN == 0), u8::from(flags & ACK != 0));
         frame[TCP + 12..TCP + 14].copy_from_slice(&[0x50, flags]);
         frame
     }
