@@ -128,6 +128,9 @@ END
     kubectl uncordon machine2
     sql 'CREATE TABLE rows (id serial PRIMARY KEY);' 'CREATE TABLE ballast (data text);' 'ALTER TABLE ballast ALTER data SET STORAGE EXTERNAL;'
     insert 100
+    # The node has withdrawn its offer if it looked while its disk was replaced.
+    has_offer() { [[ $(kubectl get node machine2 --output yaml) == *'"free":'* ]]; }
+    await 120 "the offer of the new disk" has_offer
 }
 
 step_mover() { kubectl skep volume move data-db-0 --to "$1"; }
