@@ -31,7 +31,7 @@ use levels::ImageDisk;
 use skep_client::Severity;
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Interval between checks.
 const PERIOD: Duration = Duration::from_secs(10);
@@ -43,6 +43,8 @@ const LONGEST_GRACE: i64 = 600;
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to look for deleted files that are open.
 const DELETED_TIMEOUT: Duration = Duration::from_secs(5);
+/// For how long no pod must be worth evicting before the node says so. The runtime measures writable layers only every ten seconds.
+const HOPELESS: Duration = Duration::from_secs(15);
 /// Grace period in seconds of pods that have to end at once.
 const IMMEDIATE: i64 = 1;
 
@@ -57,6 +59,8 @@ pub struct Evictor {
     search: Option<tokio::task::JoinHandle<HashMap<String, u64>>>,
     /// Evicted pods that still exist: their grace periods in seconds by uid. One that cannot be stopped is not evicted again.
     evicted: HashMap<String, i64>,
+    /// Since when a shortage has had no pod to evict.
+    without_victim: Option<Instant>,
 }
 
 impl Evictor {
@@ -71,6 +75,7 @@ impl Evictor {
             meter: Meter::default(),
             search: None,
             evicted: HashMap::new(),
+            without_victim: None,
         }
     }
 
@@ -106,6 +111,7 @@ impl Evictor {
         let now = SignedDuration::try_from(cx.began.elapsed()).unwrap_or_default();
         let shortages = self.history.update(&self.policy, &levels, now);
         if shortages.is_empty() {
+            self.without_victim = None;
             cx.pressure.set_problem(None);
         }
         cx.pressure.set(self.history.conditions(self.policy.transition, now));
@@ -185,15 +191,19 @@ impl Evictor {
             pods.iter().zip(&usage).map(|(pod, usage)| Candidate { pod, usage }).collect();
         let wanted = threshold.least.of(level.capacity);
         let Some(first) = victim::first(&candidates, threshold.signal, wanted, separate) else {
+            if self.without_victim.get_or_insert_with(Instant::now).elapsed() < HOPELESS {
+                return None;
+            }
             let problem = self.hopeless(threshold);
             tracing::warn!("{problem}");
             self.pods.context().api.node_event(Severity::Warning, "EvictionFreesNothing", problem.clone());
             self.pods.context().pressure.set_problem(Some(problem));
             return None;
         };
-        let mut message = victim::message(first, threshold, level);
-        message
-            .extend(victim::growing(first.usage, threshold.signal, separate).map(|it| format!("The {it}. ")));
+        self.without_victim = None;
+        let withheld = self.pods.context().volumes.local().withheld();
+        let message = victim::message(first, threshold, level)
+            + &victim::about_volumes(first.usage, threshold.signal, separate, withheld);
         let annotations = victim::annotations(first, threshold.signal);
         let grace = if threshold.is_hard() { Some(IMMEDIATE) } else { self.policy.max_grace };
         self.evict(first.pod, message, Some(annotations), grace);

@@ -49,7 +49,7 @@ pub(super) fn attach(
         Source::Local { path, fs_type } => {
             let found = fs::metadata(path).map_err(|error| {
                 format!(
-                    "cannot use the local volume at {}: {error}; mount its disk if it is not",
+                    "cannot use the local volume at {}: {error}; mount its disk, or finish its move if `kubectl skep volume list` shows one",
                     path.display()
                 )
             })?;

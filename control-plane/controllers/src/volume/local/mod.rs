@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 use skep_client::{
     Client, ClientExt, Collection, DeleteOptions, Indexer, Informer, Patch, Recorder, Reference, WriteOptions,
 };
-use skep_object::json::text;
+use skep_object::json::{annotation, text};
 use skep_object::local_volumes::{self, render_requests};
 use skep_object::volume::class_of;
 use skep_object::well_known::SELECTED_NODE;
@@ -225,6 +225,17 @@ impl Controller {
                 let unchanged = DeleteOptions { revision, ..DeleteOptions::default() };
                 let target = PERSISTENT_VOLUMES.object(text(&volume, "/metadata/name"));
                 self.client.delete(&target, &unchanged).await?;
+                let claim = reference("PersistentVolumeClaim", &volume["spec"]["claimRef"]);
+                let end = annotation(&volume, local_volumes::KEPT_UNTIL).unwrap_or("now");
+                let message = format!(
+                    "Deleting the data of the former claim {}/{}. It was kept until {end}, or until its node needed the room",
+                    claim.namespace, claim.name
+                );
+                self.events.normal(
+                    &reference("PersistentVolume", &volume["metadata"]),
+                    "KeptDataDeleted",
+                    message,
+                );
             }
             Action::ShowCapacity(claim, capacity) => {
                 let about = reference("PersistentVolumeClaim", &claim["metadata"]);

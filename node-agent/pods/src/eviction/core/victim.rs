@@ -70,9 +70,13 @@ pub fn first<'a>(
     above.or_else(|| all().filter(frees).min_by_key(rank)).or(writer.map(|(one, _)| one)).copied()
 }
 
+fn is_disk_of_volumes(signal: Signal, separate: bool) -> bool {
+    signal == Signal::NodeDisk || signal == Signal::ImageDisk && !separate
+}
+
 /// The volume of a pod that takes space of the full disk beyond what it was promised.
 pub fn growing(usage: &PodUsage, signal: Signal, separate: bool) -> Option<&Filling> {
-    let is_their_disk = signal == Signal::NodeDisk || signal == Signal::ImageDisk && !separate;
+    let is_their_disk = is_disk_of_volumes(signal, separate);
     let takes =
         |one: &&Filling| is_their_disk && one.is_growing && (one.excess() > 0 || !one.terms.is_promised);
     usage.claims.iter().filter(takes).max_by_key(|one| (one.excess(), one.used.bytes))
@@ -160,6 +164,20 @@ pub fn message(one: Candidate<'_>, threshold: &Threshold, level: Level) -> Strin
     text
 }
 
+/// What [`message`] lacks if the node's disk is full: the pod's volumes, and the free space that is `withheld` for claims.
+pub fn about_volumes(usage: &PodUsage, signal: Signal, separate: bool, withheld: u64) -> String {
+    if !is_disk_of_volumes(signal, separate) {
+        return String::new();
+    }
+    let largest = usage.volumes.iter().filter(|(_, it)| it.bytes > 0).max_by_key(|(_, it)| it.bytes);
+    let sentences = [
+        largest.map(|(name, it)| format!("Volume {name} was using {}. ", binary(it.bytes))),
+        growing(usage, signal, separate).map(|it| format!("The {it}. ")),
+        (withheld > 0).then(|| format!("Free space of {} is promised to claims. ", binary(withheld))),
+    ];
+    sentences.into_iter().flatten().collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::super::DiskUsage;
@@ -187,6 +205,18 @@ mod tests {
             out.extend(next.pod.metadata.name.clone());
         }
         out
+    }
+
+    #[test]
+    fn a_full_disk_is_explained_by_the_largest_volume_and_by_promises() {
+        let volumes = [("cache", 3 << 30), ("config", 4096)];
+        let volumes = volumes.map(|(name, bytes)| (name.to_owned(), DiskUsage { bytes, inodes: 1 }));
+        let usage = PodUsage { volumes: volumes.into(), ..PodUsage::default() };
+        assert_eq!(
+            about_volumes(&usage, Signal::NodeDisk, false, 5 << 20),
+            "Volume cache was using 3Gi. Free space of 5Mi is promised to claims. "
+        );
+        assert_eq!(about_volumes(&usage, Signal::Memory, false, 5 << 20), "");
     }
 
     #[test]

@@ -20,6 +20,8 @@ const SHORT_INTERVAL: Duration = Duration::from_secs(5);
 const STEP: u64 = 64 << 20;
 /// For how long a volume counts as growing.
 const GROWING: Duration = Duration::from_secs(300);
+/// How long evictions get to end a shortage that the data of deleted claims is too small to end.
+const EVICTIONS: Duration = Duration::from_secs(60);
 
 /// A number of bytes for people: in three digits or four, rounded up.
 fn size_text(bytes: u64) -> String {
@@ -146,17 +148,27 @@ pub(super) struct Book {
     threshold: Option<u64>,
     /// The sum of all decreases of the free space.
     pub(super) written: u64,
+    /// The first and the last survey of the present shortage.
+    shortage: Option<(Instant, Instant)>,
 }
 
 impl Book {
     /// Notes the volumes that exist, and the state of their disk.
-    pub(super) fn survey(&mut self, names: BTreeSet<String>, disk: Level, threshold: Option<u64>) {
+    pub(super) fn survey(
+        &mut self,
+        names: BTreeSet<String>,
+        disk: Level,
+        threshold: Option<u64>,
+        now: Instant,
+    ) {
         self.accounts.retain(|name, _| names.contains(name));
         for name in names {
             self.accounts.entry(name).or_default();
         }
         self.written += self.disk.available.saturating_sub(disk.available);
         (self.disk, self.threshold) = (disk, threshold);
+        let since = self.shortage.map_or(now, |(since, _)| since);
+        self.shortage = (disk.available < self.reserve()).then_some((since, now));
     }
 
     /// The volumes that have to be measured.
@@ -187,9 +199,13 @@ impl Book {
             .saturating_sub(self.sum(Account::unused))
     }
 
-    /// Whether the data of deleted claims has to go. That is so only when its space is really needed, not when it is promised.
+    /// Whether the data of deleted claims has to go. That is so only when its space is really needed, not when it is promised. If a pod
+    /// has to be evicted in any case, that comes first, since it may free enough.
     pub(super) fn needs_room(&self) -> bool {
-        self.disk.available < self.reserve() && self.released() > 0
+        let afterwards = (self.disk.available + self.released()).saturating_sub(self.sum(Account::unused));
+        let averts_eviction = afterwards >= self.threshold.unwrap_or(0);
+        self.released() > 0
+            && self.shortage.is_some_and(|(since, last)| averts_eviction || last - since >= EVICTIONS)
     }
 
     /// Why a volume cannot get these terms. One that exists has its present size in any case.
@@ -273,8 +289,12 @@ mod tests {
     }
 
     fn set_available(book: &mut Book, available: u64) {
+        survey_at(book, available, Instant::now());
+    }
+
+    fn survey_at(book: &mut Book, available: u64, at: Instant) {
         let names = book.accounts.keys().cloned().collect();
-        book.survey(names, Level { available, capacity: 200 * GIB }, Some(10 * GIB));
+        book.survey(names, Level { available, capacity: 200 * GIB }, Some(10 * GIB), at);
     }
 
     #[test]
@@ -299,8 +319,21 @@ mod tests {
         let volumes = [(Terms { is_released: true, ..terms(60) }, 40), (terms(45), 0)];
         let mut book = book(20, &volumes, Instant::now());
         assert_eq!((book.free(), book.needs_room(), book.withheld()), (3 * GIB, false, 5 * GIB));
+        book.accounts.get_mut("pvc-1").unwrap().measured.as_mut().unwrap().usage.bytes = 9 * GIB;
         set_available(&mut book, 11 * GIB);
         assert!(book.needs_room());
+    }
+
+    #[test]
+    fn the_data_of_deleted_claims_outlasts_a_shortage_that_only_an_eviction_ends() {
+        let at = Instant::now();
+        let mut book = book(100, &[(Terms { is_released: true, ..terms(2) }, 1)], at);
+        let mut needs_room = |seconds, available| {
+            survey_at(&mut book, available * GIB, at + Duration::from_secs(seconds));
+            book.needs_room()
+        };
+        assert_eq!([needs_room(1, 5), needs_room(50, 5), needs_room(55, 100)], [false; 3]);
+        assert_eq!([needs_room(70, 5), needs_room(130, 5)], [false, true], "no eviction has helped");
     }
 
     #[test]

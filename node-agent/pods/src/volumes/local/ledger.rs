@@ -215,7 +215,8 @@ impl Ledger {
         })?;
         // Subvolumes of btrfs have devices and ids of their own, so the disk is known by its size.
         let is_shared = Level::of_disk(&self.0.data_dir).is_ok_and(|own| own.capacity == disk.capacity);
-        self.0.book.lock().survey(names, disk, is_shared.then(|| (self.0.threshold)(disk.capacity)));
+        let threshold = is_shared.then(|| (self.0.threshold)(disk.capacity));
+        self.0.book.lock().survey(names, disk, threshold, Instant::now());
         Ok(())
     }
 
