@@ -104,10 +104,16 @@ impl<'a> Work<'a> {
                     .push(format!("{claim} is not bound to its volume: see `kubectl describe pvc`."));
             }
         }
-        if is_complete && !has_changed && root.kind() != NAMESPACES {
+        if is_complete
+            && !has_changed
+            && root.kind() != NAMESPACES
+            && !work.get(&root.path()).await?.is_some_and(|live| plan::has_same_content(root, &live))
+        {
             let remedy =
                 if plan::is_replaceable(root, root) { "pass --overwrite" } else { "delete it first" };
-            work.problems.push(format!("{root} exists, and was not changed: to replace it, {remedy}."));
+            work.problems.push(format!(
+                "{root} exists with other content, and was not changed: to replace it, {remedy}."
+            ));
         }
         work.report()
     }
@@ -226,11 +232,11 @@ impl<'a> Work<'a> {
             }
             taken.extend(more);
         }
-        self.notes.extend(
-            taken.iter().map(|taken| {
-                format!("The former {taken} of {item} is not available, so it has another one.")
-            }),
-        );
+        self.notes.extend(taken.iter().map(|taken| {
+            format!(
+                "The former {taken} of {item} is not available, so it has another one: see `kubectl get`."
+            )
+        }));
         self.notes.extend(note.map(|note| format!("{item} {note}.")));
         Ok(Outcome::Created)
     }
@@ -283,6 +289,10 @@ impl<'a> Work<'a> {
                 // If this fails, the volume stays reserved, so that its data outlasts the search for the cause.
                 self.write(Method::POST, &item.collection(), &body).await?;
                 self.notes.push(format!("{item} has its former volume {name}."));
+                let all = self.get("/api/v1/persistentvolumes").await?.unwrap_or_default();
+                self.notes.extend(plan::later_volumes(item, list(&all, "items")).map(|(other, end)| {
+                    format!("A later claim of that name has left NEWER data in the volume {other}, which is kept until {end}.")
+                }));
                 if let Some(node) = volume.as_ref().and_then(|volume| annotation(volume, local_volumes::NODE))
                     && self.get(&format!("/api/v1/nodes/{}", encode_segment(node))).await?.is_none()
                 {

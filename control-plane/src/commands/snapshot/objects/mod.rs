@@ -212,8 +212,7 @@ impl Files {
             return Ok(all);
         }
         bail!(
-            "none of this server's {} snapshots and copies has {what}{hint}: check the name, or name a snapshot in --from",
-            sources.len()
+            "no snapshot or copy of this server has {what}{hint}: check the name, or name a snapshot in --from"
         )
     }
 }

@@ -293,6 +293,35 @@ pub(super) fn reservation(
     )
 }
 
+/// The kept volumes of later claims with the name of `claim`, and until when they are kept.
+pub(super) fn later_volumes<'a>(
+    claim: &'a Item,
+    volumes: &'a [Value],
+) -> impl Iterator<Item = (&'a str, &'a str)> {
+    let is_later = |volume: &&Value| {
+        let holder = &volume["spec"]["claimRef"];
+        (text(holder, "namespace"), text(holder, "name")) == (claim.namespace(), claim.name())
+            && text(volume, "/metadata/name") != claim.text("/spec/volumeName")
+            && text(volume, "/metadata/creationTimestamp") >= claim.text("/metadata/creationTimestamp")
+    };
+    let kept =
+        |volume| Some((text(volume, "/metadata/name"), annotation(volume, local_volumes::KEPT_UNTIL)?));
+    volumes.iter().filter(is_later).filter_map(kept)
+}
+
+/// Whether an object is in the cluster as it was, apart from what the cluster writes itself.
+pub(super) fn has_same_content(former: &Item, live: &Value) -> bool {
+    let content = |object: &Value| {
+        let mut content = object.clone();
+        remove(&mut content, "/metadata/annotations", &["deployment.kubernetes.io/revision"]);
+        let own = ["labels", "annotations"]
+            .map(|key| content["metadata"][key].as_object().cloned().unwrap_or_default());
+        remove(&mut content, "", &["apiVersion", "kind", "metadata", "status"]);
+        (own, content)
+    };
+    content(&former.object) == content(live)
+}
+
 /// Whether the data of a volume outlasts its claim.
 pub(super) fn keeps_data(volume: &Value) -> bool {
     volume["spec"]["persistentVolumeReclaimPolicy"] == "Retain"
@@ -313,6 +342,35 @@ mod tests {
             plural: plural.to_owned(),
             object: json!({"metadata": metadata, "spec": spec}),
         }
+    }
+
+    #[test]
+    fn newer_data_of_a_claim_with_the_same_name_is_found() {
+        let mut claim = item("core/persistentvolumeclaims", "data", None, json!({"volumeName": "own"}));
+        claim.object["metadata"]["creationTimestamp"] = json!("2027-01-02T00:00:00Z");
+        let volume = |(name, holder, day): (&str, &str, u8)| {
+            let (created, annotations) =
+                (format!("2027-01-0{day}T00:00:00Z"), json!({local_volumes::KEPT_UNTIL: "end"}));
+            let metadata = json!({"name": name, "creationTimestamp": created, "annotations": annotations});
+            json!({"metadata": metadata, "spec": {"claimRef": {"namespace": "shop", "name": holder}}})
+        };
+        let all = [("older", "data", 1), ("own", "data", 2), ("newer", "data", 3), ("other", "logs", 3)]
+            .map(volume);
+        assert_eq!(Vec::from_iter(later_volumes(&claim, &all)), [("newer", "end")]);
+    }
+
+    #[test]
+    fn only_what_users_write_makes_an_object_differ() {
+        let former = item("apps/statefulsets", "db", None, json!({"replicas": 1}));
+        let is_same = |pointer: [&str; 2], value: Value| {
+            let mut live = former.object.clone();
+            live[pointer[0]][pointer[1]] = value;
+            has_same_content(&former, &live)
+        };
+        assert!(is_same(["metadata", "uid"], json!("new")) && is_same(["status", "replicas"], json!(1)));
+        assert!(
+            !is_same(["spec", "replicas"], json!(2)) && !is_same(["metadata", "labels"], json!({"a": "b"}))
+        );
     }
 
     #[test]
