@@ -36,7 +36,10 @@ pub(super) async fn run(client: &HttpClient, namespace: Option<&str>, output: Ou
         .map(|node| async move { (node, uses(client, node).await) });
     let answers: BTreeMap<_, _> = answers.buffered(AT_ONCE).collect().await;
     let (mut rows, mut objects) = (render::table(&["CLAIM", "NODE", "SIZE", "USED", "STATE"]), Vec::new());
+    // Several deleted claims can have one name, and `kubectl delete pv` needs that of the volume.
+    let mut kept = render::table(&["VOLUME OF A DELETED CLAIM", "KEPT UNTIL"]);
     for volume in &volumes {
+        kept.extend(annotation(volume, KEPT_UNTIL).map(|end| [name(volume), end].map(printable_line).into()));
         let ((namespace, claim), node) = (claim_of(volume), node_of(volume));
         let used = answers.get(node).and_then(|answer| answer.as_ref().ok()?.get(name(volume)).copied());
         let size = text(volume, "/spec/capacity/storage");
@@ -54,6 +57,7 @@ pub(super) async fn run(client: &HttpClient, namespace: Option<&str>, output: Ou
         }));
     }
     let text = match output {
+        Output::Table if kept.len() > 1 => format!("{}\n{}", render::lines(&rows), render::lines(&kept)),
         Output::Table => render::lines(&rows),
         Output::Json => format!("{:#}\n", Value::from(objects)),
     };

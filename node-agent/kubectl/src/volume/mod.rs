@@ -30,6 +30,9 @@ pub(crate) enum Action {
         /// Output format.
         #[arg(short, long, default_value = "table")]
         output: Output,
+        /// List all namespaces, even if one is named.
+        #[arg(short = 'A', long)]
+        all_namespaces: bool,
     },
     /// Move local volumes to another node.
     ///
@@ -57,7 +60,9 @@ pub(crate) async fn run(
     action: &Action,
 ) -> Result<()> {
     match action {
-        Action::List { output } => list::run(client, named, *output).await,
+        Action::List { output, all_namespaces } => {
+            list::run(client, named.filter(|_| !all_namespaces), *output).await
+        }
         Action::Move { claims, to, .. } => moving::run(client, namespace, claims, to.as_deref()).await,
     }
 }

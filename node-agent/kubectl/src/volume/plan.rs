@@ -145,7 +145,7 @@ pub(super) fn unfinished(volume: &Value) -> Option<String> {
     let (claim, other) = (claim_of(volume).1, &abandoned(&state).node);
     Some(match state.phase {
         Phase::Copying => format!(
-            "The pods of claim {claim} wait for its move. To finish it, run {finish} To call it off, run {cancel}"
+            "The pods of claim {claim} wait for its move. To finish it, run {finish}, and to call it off, run {cancel}"
         ),
         Phase::Copied => format!(
             "Claim {claim} is copied, and can no longer stay on node {other}. To finish its move, run {finish}"
