@@ -2,8 +2,10 @@
 
 use std::os::fd::BorrowedFd;
 
+use skep_abi::conntrack::{Activity, state};
 use skep_abi::{
     Affinity, AffinityKey, CtEntry, CtKey, FlowKey, KeptFlow, Owner, Plain, Shared, SocketKey, SocketPeer,
+    proto,
 };
 
 use super::ledger::EntryFacts;
@@ -22,12 +24,18 @@ pub(super) trait Entry: Plain {
     fn remove_if_due(&self, map: BorrowedFd<'_>, key: &Self::Key, now: u32, removal: Removal) -> Result<u32>;
 }
 
+/// Whether a connection has had no real exchange. A single datagram with its answer is one: a DNS server has no others.
+fn is_tentative(activity: &Activity) -> bool {
+    let is_answered = !proto::has_handshake(activity.protocol) && activity.state & state::REPLIED != 0;
+    !activity.is_assured() && !is_answered
+}
+
 impl Entry for CtEntry {
     type Key = CtKey;
 
     fn seen(&self, key: &CtKey, now: u32) -> EntryFacts {
         let activity = self.activity(key.proto);
-        let is_tentative = has_state(key) && !activity.is_assured();
+        let is_tentative = has_state(key) && is_tentative(&activity);
         EntryFacts { owner: self.owner, idle: activity.idle(now), is_tentative }
     }
 
@@ -41,7 +49,7 @@ impl Entry for KeptFlow {
 
     fn seen(&self, key: &FlowKey, now: u32) -> EntryFacts {
         let activity = self.flow.activity(key.proto);
-        EntryFacts { owner: self.owner, idle: activity.idle(now), is_tentative: !activity.is_assured() }
+        EntryFacts { owner: self.owner, idle: activity.idle(now), is_tentative: is_tentative(&activity) }
     }
 
     fn remove_if_due(&self, map: BorrowedFd<'_>, key: &FlowKey, now: u32, removal: Removal) -> Result<u32> {
@@ -85,5 +93,18 @@ impl Entry for SocketPeer {
     fn remove_if_due(&self, map: BorrowedFd<'_>, key: &SocketKey, _: u32, removal: Removal) -> Result<u32> {
         let is_due = matches!(removal, Removal::Abandoned(_));
         Ok((is_due && remove_unchanged(map, Shared::Sockets.map(), key, self)?).into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_answered_datagram_is_a_real_exchange_but_half_a_handshake_is_none() {
+        let of = |(protocol, state)| is_tentative(&Activity { protocol, state, created: 7, last_seen: 7 });
+        let answered = state::OPENING | state::REPLIED;
+        assert_eq!([(proto::UDP, state::OPENING), (proto::TCP, answered)].map(of), [true; 2]);
+        assert_eq!([(proto::UDP, answered), (proto::TCP, state::REPLIED)].map(of), [false; 2]);
     }
 }
