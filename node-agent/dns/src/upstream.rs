@@ -96,7 +96,7 @@ impl Upstreams {
                 // Otherwise the last check has reported what is wrong with the file.
                 let is_news = first || known.modified.is_some();
                 known.modified = modified;
-                let bytes = std::fs::read(path).unwrap_or_else(|error| {
+                let bytes = skep_base::text::read_bytes(path).unwrap_or_else(|error| {
                     if is_news {
                         tracing::warn!(file = %path.display(), %error, "cannot read upstream servers");
                     }

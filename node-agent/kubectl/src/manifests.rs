@@ -3,7 +3,6 @@
 use anyhow::{Context as _, Result};
 use serde_json::Value;
 use skep_object::decode::{Format, decode};
-use std::io::Read as _;
 use std::path::Path;
 
 /// The contents of files.
@@ -38,7 +37,11 @@ pub(crate) fn read(path: &Path, found: &mut Manifests) -> Result<()> {
         }
         return Ok(());
     }
-    let bytes = if path == "-" { std::io::stdin().lock().bytes().collect() } else { std::fs::read(path) };
+    let bytes = if path == "-" {
+        skep_base::text::read_stream(std::io::stdin())
+    } else {
+        skep_base::text::read_bytes(path)
+    };
     let text = skep_client::text::decode(&bytes.with_context(unreadable)?).map_err(anyhow::Error::msg);
     add_text(&text.with_context(unreadable)?, found).with_context(unreadable)
 }

@@ -1,21 +1,33 @@
 //! Text files that people write, as editors and copies leave them.
 
 use serde::de::DeserializeOwned;
-use serde_saphyr::{Error, MessageFormatter, RenderOptions, SnippetMode, UserMessageFormatter};
+use serde_saphyr::{
+    DuplicateKeyPolicy, Error, MessageFormatter, RenderOptions, SnippetMode, UserMessageFormatter,
+};
 use std::borrow::Cow;
 
-pub use skep_base::text::{decode, read};
+pub use skep_base::text::{decode, read, read_bytes};
 
 /// Reads YAML, which includes JSON, of a file that may have keys and passwords.
 ///
 /// # Errors
 /// Say what is wrong in which line and column, without the values there: errors are logged.
 pub fn parse<T: DeserializeOwned>(text: &str) -> Result<T, String> {
-    serde_saphyr::from_str(text).map_err(|error| {
-        let mut options = RenderOptions::new(&WithoutValues);
-        options.snippets = SnippetMode::Off;
-        error.render_with_options(options)
-    })
+    parse_with(text, DuplicateKeyPolicy::Error)
+}
+
+/// As [`parse`], with a rule for repeated keys.
+///
+/// # Errors
+/// As there.
+pub fn parse_with<T: DeserializeOwned>(text: &str, repeated: DuplicateKeyPolicy) -> Result<T, String> {
+    serde_saphyr::from_str_with_options(text, serde_saphyr::options! { duplicate_keys: repeated }).map_err(
+        |error| {
+            let mut options = RenderOptions::new(&WithoutValues);
+            options.snippets = SnippetMode::Off;
+            error.render_with_options(options)
+        },
+    )
 }
 
 /// Messages about YAML that do not repeat the value that is wrong.

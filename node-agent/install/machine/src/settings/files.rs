@@ -96,6 +96,21 @@ mod tests {
     }
 
     #[test]
+    fn a_file_that_is_too_large_or_has_very_many_keys_is_refused() {
+        let file = std::env::temp_dir().join(format!("skep-settings-large-{}", std::process::id()));
+        let refusal = || Settings::default().add_file(&file).unwrap_err().to_string();
+        // A comparison of each key with all earlier ones would take minutes.
+        let keys: String = (0..100_000).chain([7]).map(|number| format!("k{number}:\n")).collect();
+        std::fs::write(&file, keys).unwrap();
+        let repeated = refusal();
+        std::fs::File::create(&file).unwrap().set_len(skep_base::text::LARGEST + 1).unwrap();
+        let large = refusal();
+        std::fs::remove_file(&file).unwrap();
+        assert!(repeated.contains("k7 is already set in line 8"), "{repeated}");
+        assert!(large.contains("it is larger than 16 MiB"), "{large}");
+    }
+
+    #[test]
     fn no_file_with_settings_is_passed_over() {
         let dir = std::env::temp_dir().join(format!("skep-settings-files-{}", std::process::id()));
         let file = dir.join("config.yaml");

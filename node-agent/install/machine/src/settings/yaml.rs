@@ -1,6 +1,7 @@
 //! Reads a YAML file as a mapping from keys to strings, lists and mappings of strings, with the line of each key.
 
 use granit_parser::{Event, Options, Parser, ScalarStyle, StrInput};
+use std::collections::HashMap;
 
 /// The value of a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -84,7 +85,7 @@ impl<'a> Reader<'a> {
     }
 
     fn entries(&mut self, depth: usize) -> Result<Vec<Entry>, (usize, String)> {
-        let mut entries: Vec<Entry> = Vec::new();
+        let (mut entries, mut lines) = (Vec::new(), HashMap::new());
         loop {
             let event = self.next()?;
             let line = self.line;
@@ -93,8 +94,8 @@ impl<'a> Reader<'a> {
                 Event::Scalar(text, ..) => text.into_owned(),
                 _ => return self.fail("a key must be a string"),
             };
-            if let Some(first) = entries.iter().find(|entry| entry.key == key) {
-                return self.fail(format!("{key} is already set in line {}", first.line));
+            if let Some(first) = lines.insert(key.clone(), line) {
+                return self.fail(format!("{key} is already set in line {first}"));
             }
             let event = self.next()?;
             let value = self.value(event, depth + 1)?;
