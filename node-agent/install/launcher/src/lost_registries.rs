@@ -2,7 +2,7 @@
 //! Spegel, replace them.
 
 use crate::registries_yaml;
-use skep_machine::registries::{self, OTHERS};
+use skep_machine::registries::{self, OTHERS, REFUSED};
 use skep_machine::{Paths, Settings};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -24,7 +24,7 @@ pub fn warnings(paths: &Paths, settings: &Settings) -> Vec<String> {
     for (registry, text) in wanted.files() {
         let own = file_of(&dir, &registry);
         let found =
-            own.clone().or_else(|| file_of(&dir, OTHERS)).and_then(|file| std::fs::read_to_string(file).ok());
+            own.clone().or_else(|| file_of(&dir, OTHERS)).and_then(|file| skep_base::text::read(&file).ok());
         let [found, wanted] = [found.unwrap_or_default(), text].map(|text| text.parse().unwrap_or_default());
         if includes(&found, &wanted) {
             continue;
@@ -63,7 +63,9 @@ fn file_of(dir: &Path, registry: &str) -> Option<PathBuf> {
 
 /// Whether a table has all mirrors and TLS settings of another one.
 fn includes(found: &Table, wanted: &Table) -> bool {
+    let is_refused = |server: Option<&Value>| server.and_then(Value::as_str) == Some(REFUSED);
     wanted.iter().all(|(key, wanted)| match (found.get(key), wanted) {
+        (found, _) if key == "server" && is_refused(found) != is_refused(Some(wanted)) => false,
         // Their defaults do the same.
         _ if key == "server" || key == "capabilities" => true,
         (Some(Value::Table(found)), Value::Table(wanted)) => includes(found, wanted),
@@ -106,6 +108,14 @@ mod tests {
         says("of docker.io, r:5000 are not in effect: Spegel");
         put(dir.join("_default/hosts.toml"), "[host.'http://peer']\n[host.'https://m']");
         says("of r:5000 are not in effect: Spegel");
+
+        std::fs::remove_dir_all(&dir).unwrap();
+        put(paths.registries_yaml(), "mirrors: {a: {endpoint: [m], rewrite: {b: c}}}");
+        let hosts = registries_yaml::read(&paths).unwrap().hosts;
+        registries::write(&dir, &registries::Registries { refused: [].into(), ..hosts.clone() }).unwrap();
+        says("of a are not in effect: run `systemctl restart");
+        registries::write(&dir, &hosts).unwrap();
+        assert_eq!(said(), "");
 
         put(paths.registries_yaml(), "mirror: {}");
         says("will not start again");

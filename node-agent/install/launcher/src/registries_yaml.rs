@@ -59,7 +59,7 @@ struct TlsFiles {
 pub(super) struct Configuration {
     pub(super) hosts: Registries,
     pub(super) logins: Logins,
-    /// Why mirrors are not used.
+    /// Why pulls from some registries fail.
     pub(super) skipped: Vec<String>,
 }
 
@@ -73,8 +73,8 @@ pub(super) fn read(paths: &Paths) -> Result<Configuration> {
         .with_context(|| file.display().to_string())
 }
 
-fn entries<T>(entries: Entries<T>) -> impl Iterator<Item = (String, T)> {
-    entries.into_iter().flatten().filter_map(|(name, value)| Some((name, value?)))
+fn entries<T: Default>(entries: Entries<T>) -> impl Iterator<Item = (String, T)> {
+    entries.into_iter().flatten().map(|(name, value)| (name, value.unwrap_or_default()))
 }
 
 /// The name of a registry or a host, which becomes that of a directory.
@@ -180,9 +180,10 @@ fn parse(text: &str, exists: impl Fn(&Path) -> bool) -> Result<Configuration> {
                     |_| "it applies only to mirrors: add an endpoint".to_owned(),
                 );
                 all.skipped.push(format!(
-                    "mirrors.{registry}.rewrite: {why}. Until then, images come from the registry itself"
+                    "mirrors.{registry}.rewrite: {why}. Until then, no images are pulled from that registry"
                 ));
-                // Without the rewrite, a mirror may have other images under the same names.
+                // Without the rewrite, the mirror and the registry may have other images under the same names.
+                all.hosts.refused.insert(name.clone());
                 all.hosts.mirrors.insert(name, Vec::new());
                 continue;
             }
@@ -208,7 +209,14 @@ fn parse(text: &str, exists: impl Fn(&Path) -> bool) -> Result<Configuration> {
         }
         let is_configured = tls.is_some() || all.logins.contains_key(&name);
         let tls = tls.unwrap_or_default().tls(&exists).with_context(|| format!("configs.{key}.tls"))?;
-        all.hosts.tls.extend(is_configured.then_some((name, tls)));
+        if is_configured {
+            all.hosts.only_named.remove(&name);
+            all.hosts.tls.insert(name, tls);
+        } else if name != OTHERS && !all.hosts.tls.contains_key(&name) {
+            // In the manual of k3s, an empty entry exempts a host from the TLS settings of "*", but not from its mirrors.
+            all.hosts.only_named.insert(name.clone());
+            all.hosts.tls.insert(name, tls);
+        }
     }
     Ok(all)
 }
@@ -288,6 +296,44 @@ mod tests {
     }
 
     #[test]
+    fn an_empty_entry_keeps_the_verification_and_the_mirrors_of_the_wildcard() {
+        let wildcard =
+            "mirrors: {'*': {endpoint: [all]}}\nconfigs:\n  '*': {tls: {insecure_skip_verify: true}}";
+        for entry in ["", "{}", "{auth: , tls: }"] {
+            let files = parsed(&format!("{wildcard}\n  docker.io: {entry}")).unwrap().hosts.files();
+            let hub: toml::Table = files["docker.io"].parse().unwrap();
+            assert!(!hub.contains_key("skip_verify"), "{files:?}");
+            assert_eq!(hub["host"]["https://all"]["skip_verify"], true.into());
+            let alone = parsed(&format!("configs:\n  '*':\n  docker.io: {entry}")).unwrap();
+            assert!(alone.hosts.files().is_empty());
+        }
+    }
+
+    #[test]
+    fn containerd_asks_no_registry_whose_rewrite_is_impossible() {
+        let registry = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        registry.set_nonblocking(true).unwrap();
+        let host = registry.local_addr().unwrap().to_string();
+        let ctr = skep_host::programs::find(&Paths::below("/".as_ref()), "ctr").expect("install containerd");
+        for (key, configs) in [(&*host, "{}"), ("*", &*format!("{{'{host}': }}"))] {
+            let mirrors =
+                format!("{{'{key}': {{endpoint: ['{host}'], rewrite: {{'^team/(.*)': 'mine/$1'}}}}}}");
+            let all = parsed(&format!("mirrors: {mirrors}\nconfigs: {configs}")).unwrap();
+            let dir = tempfile::tempdir().unwrap();
+            skep_machine::registries::write(dir.path(), &all.hosts).unwrap();
+            let mut fetch = std::process::Command::new(&ctr);
+            fetch
+                .env_clear()
+                .args(["--timeout=20s", "content", "fetch-object", "--hosts-dir"])
+                .arg(dir.path());
+            let output = fetch.arg(format!("{host}/team/private:1")).output().unwrap();
+            let error = String::from_utf8_lossy(&output.stderr);
+            assert!(!output.status.success() && error.contains("unsupported-rewrite"), "{error}");
+            assert!(error.contains("unsupported protocol scheme") && registry.accept().is_err(), "{error}");
+        }
+    }
+
+    #[test]
     fn a_mirror_whose_rewrite_is_impossible_is_reported_and_not_used() {
         for (entry, expected) in [
             (
@@ -299,6 +345,7 @@ mod tests {
             let all = parsed(&format!("mirrors: {{a: {{{entry}}}, '*': {{endpoint: [m]}}}}")).unwrap();
             let files = all.hosts.files();
             assert!(!files["a"].contains("https://m") && files[OTHERS].contains("https://m"), "{files:?}");
+            assert!(files["a"].contains("http-refused:") && !files[OTHERS].contains("refused"), "{files:?}");
             assert!(all.skipped.concat().contains(expected), "{entry}");
         }
     }

@@ -13,6 +13,9 @@ const MARKER: &str = "# Written by skep from registry-mirrors in /etc/skep/confi
 pub const OTHERS: &str = "_default";
 /// The host that serves `docker.io`.
 pub const DOCKER_HUB: &str = "registry-1.docker.io";
+/// Takes the place of a registry that must not be asked. containerd knows no such protocol, so it sends nothing, and its error has this
+/// URL. It would ask the registry if the file were invalid, and it puts `https://` before all that does not begin with `http`.
+pub const REFUSED: &str = "http-refused://unsupported-rewrite-in-registries.yaml/see-skep-check";
 
 /// A server that is asked before a registry.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,6 +44,10 @@ pub struct Registries {
     pub mirrors: BTreeMap<String, Vec<Mirror>>,
     /// By host with its port, or for [`OTHERS`]. A host with an entry gets neither the TLS settings nor the mirrors of the others.
     pub tls: BTreeMap<String, Tls>,
+    /// The hosts whose entry in `tls` is empty. They get the mirrors of the others nevertheless.
+    pub only_named: BTreeSet<String>,
+    /// The keys of `mirrors` whose registries are not asked themselves.
+    pub refused: BTreeSet<String>,
 }
 
 impl Registries {
@@ -73,13 +80,17 @@ impl Registries {
 
     fn file(&self, registry: &str) -> String {
         let host = if registry == "docker.io" { DOCKER_HUB } else { registry };
-        let server = if registry == OTHERS {
+        let is_like_others = self.only_named.contains(host) && !self.mirrors.contains_key(registry);
+        let mirrored = if is_like_others { OTHERS } else { registry };
+        let server = if self.refused.contains(mirrored) {
+            format!("server = \"{REFUSED}\"\n")
+        } else if registry == OTHERS {
             String::new()
         } else {
             format!("server = {}\n", quoted(Path::new(&format!("https://{host}"))))
         };
         let (mut text, mut known) = (format!("{MARKER}\n{server}{}", self.tls_of(host, "")), BTreeSet::new());
-        let mirrors = self.mirrors.get(registry).into_iter().flatten();
+        let mirrors = self.mirrors.get(mirrored).into_iter().flatten();
         // containerd refuses a file with two tables of the same name.
         for Mirror { url, is_root } in mirrors.filter(|mirror| known.insert(&mirror.url)) {
             // With TLS settings, containerd would try HTTPS first.
