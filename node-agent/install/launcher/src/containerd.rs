@@ -44,6 +44,7 @@ pub fn configuration(paths: &Paths, program: &Path) -> Result<Merged> {
         private_namespaces: entries::paths(&private).next().is_some(),
         crun: programs::find(paths, "crun"),
         has_runc: programs::find(paths, "runc").is_some(),
+        selinux: confines_containers(paths),
         ..Containerd::of(&node_files)
     };
     // A file that cannot be read is an error of the configuration.
@@ -71,6 +72,12 @@ pub(super) fn dump(program: &Path, text: &str) -> Result<(String, Vec<String>)> 
     Ok((all, log.lines().filter_map(key).collect()))
 }
 
+/// Whether SELinux is enforced, with the policy of the package `container-selinux`. Without that, labelled containers would not start.
+fn confines_containers(paths: &Paths) -> bool {
+    std::fs::read(paths.at("/sys/fs/selinux/enforce")).is_ok_and(|mode| mode.starts_with(b"1"))
+        && paths.at("/usr/share/containers/selinux/contexts").exists()
+}
+
 /// Whether this process lacks CAP_SYS_RESOURCE, as in a container, and so cannot protect others from the OOM killer.
 fn is_restricted(status: &str) -> bool {
     const SYS_RESOURCE: u64 = 1 << 24;
@@ -88,6 +95,22 @@ mod tests {
         assert!(is_restricted("Name:\tx\nCapEff:\t000001fffeffffff\n"));
         assert!(!is_restricted("Name:\tx\nCapEff:\t000001ffffffffff\n"));
         assert!(!is_restricted(""));
+    }
+
+    #[test]
+    fn containers_get_labels_where_selinux_is_enforced_with_their_policy() {
+        let root = tempfile::tempdir().unwrap();
+        let paths = Paths::below(root.path());
+        let program = programs::find(&Paths::below("/".as_ref()), "containerd").expect("install containerd");
+        for (file, text, expected) in [
+            ("/sys/fs/selinux/enforce", "1", false),
+            ("/usr/share/containers/selinux/contexts", "", true),
+            ("/sys/fs/selinux/enforce", "0", false),
+        ] {
+            skep_machine::files::replace(&paths.at(file), text.as_bytes(), 0o644).unwrap();
+            let config = configuration(&paths, &program).unwrap().text;
+            assert!(config.contains(&format!("\nenable_selinux = {expected}\n")), "{config}");
+        }
     }
 
     #[test]

@@ -5,6 +5,8 @@ use std::path::{Path, PathBuf};
 
 /// The first line of the configuration.
 pub const HEADER: &str = "# Written by skep at each start of containerd: changes are lost.\n";
+/// Where Debian and the RPM distributions install CNI plugins, as a part of a list in TOML.
+const PLUGINS_OF_DISTRIBUTIONS: &str = r#""/usr/lib/cni", "/usr/libexec/cni""#;
 
 /// Major and minor version of containerd.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -57,6 +59,8 @@ pub struct Containerd {
     pub crun: Option<PathBuf>,
     /// Whether runc is installed. If not, crun runs the containers of the default handler, too.
     pub has_runc: bool,
+    /// Whether containers get labels of SELinux.
+    pub selinux: bool,
 }
 
 impl Containerd {
@@ -76,6 +80,7 @@ impl Containerd {
             private_namespaces: false,
             crun: None,
             has_runc: true,
+            selinux: false,
         }
     }
 
@@ -118,9 +123,11 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.tracing.proc
   netns_mounts_under_state_dir = {private}
   enable_unprivileged_ports = true
   enable_unprivileged_icmp = true
+  enable_selinux = {selinux}
 "#,
             restricted = self.restricted,
             private = self.private_namespaces,
+            selinux = self.selinux,
         )
     }
 
@@ -185,8 +192,11 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.tracing.proc
         const RUNTIME: &str = "io.containerd.cri.v1.runtime";
         // 2.1 still accepts the older name, but then reports a false condition.
         let bin = quoted(&self.cni_bin);
-        let bin =
-            if version >= Version(2, 1) { format!("bin_dirs = [{bin}]") } else { format!("bin_dir = {bin}") };
+        let bin = if version >= Version(2, 1) {
+            format!("bin_dirs = [{bin}, {PLUGINS_OF_DISTRIBUTIONS}]")
+        } else {
+            format!("bin_dir = {bin}")
+        };
         format!(
             r#"[plugins."io.containerd.grpc.v1.cri"]
 {}[plugins."{IMAGES}"]
@@ -238,7 +248,7 @@ mod tests {
         for (version, expected) in [
             (Version(1, 7), "bin_dir = \"/opt/cni/bin\""),
             (Version(2, 0), "bin_dir = \"/opt/cni/bin\""),
-            (Version(2, 1), "bin_dirs = [\"/opt/cni/bin\"]"),
+            (Version(2, 1), r#"bin_dirs = ["/opt/cni/bin", "/usr/lib/cni", "/usr/libexec/cni"]"#),
         ] {
             let config = containerd.config(version);
             assert!(config.contains(expected), "{config}");
