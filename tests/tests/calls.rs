@@ -95,7 +95,7 @@ fn policies_follow_from_what_was_seen(cluster: &TestCluster, servers: &Servers<'
     succeeds(cluster, &format!("kubectl skep policy check -f {file}"))?;
     let changed = cluster.shell(&format!("sed s/6379/6380/ {file} | kubectl skep policy check -f -"))?;
     assert!(
-        changed.code == Some(1) && changed.stdout.contains("default/redis-client → default/redis, 6379/TCP"),
+        changed.code == Some(3) && changed.stdout.contains("default/redis-client → default/redis, 6379/TCP"),
         "{changed:?}"
     );
 

@@ -41,7 +41,7 @@ impl<'a> Scene<'a> {
         let output = self.cluster.kubectl_in(&[("PATH", path.as_str())], &words, "")?;
         let answer: Value = serde_json::from_str(&output.stdout).with_context(|| format!("{output:?}"))?;
         ensure!(answer["contradictions"] == json!([]), "programs and maps disagree: {answer:#}");
-        Ok((answer, output.code == Some(1)))
+        Ok((answer, output.code == Some(3)))
     }
 
     /// Whether the client really gets a response.

@@ -52,10 +52,9 @@ struct Flags {
 enum Command {
     /// Show the state of the dataplane on each node, and its problems.
     ///
-    /// Lists excluded nodes and problems first; they change the exit code only with --detailed-exit-code. Exits with code 1 if a node does
-    /// not answer.
-    /// Requires permission to get nodes/traffic and, unless nodes are named, to list nodes. On other Kubernetes distributions, all commands
-    /// need nodes/proxy instead of nodes/traffic.
+    /// Lists excluded nodes and problems first. Exits with code 3 if there are any, and with code 1 if something could not be checked.
+    /// Requires permission to get nodes/traffic and, unless nodes are named, to list nodes and Secrets and to get ConfigMaps. On other
+    /// Kubernetes distributions, all commands need nodes/proxy instead of nodes/traffic.
     Status {
         /// Node names; default: all nodes.
         nodes: Vec<String>,
@@ -91,15 +90,15 @@ enum Command {
     /// Show why a connection or a URL works or fails.
     ///
     /// Prints one line for each step of the connection's first packet, with the Service, policy, route or process that decides the step. No
-    /// packet is sent to the server. Exits with code 1 if the connection fails. Requires permission to get nodes/traffic, pods and
-    /// services, and to list pods and endpointslices. For a URL, the steps lead from its address through the gateway to a pod; that
-    /// requires permission to list services, too.
+    /// packet is sent to the server. Exits with code 3 if the connection fails, and with code 1 if that is uncertain. Requires permission
+    /// to get nodes/traffic, pods and services, and to list pods and endpointslices. For a URL, the steps lead from its address through
+    /// the gateway to a pod; that requires permission to list services, too.
     Trace(trace::Options),
     /// Name the cause of an incident, or show why a pod waits for a node.
     ///
     /// Follows the slow or failing dependencies of a Service, workload, Ingress or pod. Prints the cause, its evidence, the next step, and
     /// what could not be seen. Requires the ClusterRoles skep:traffic-viewer and view. Requests are seen if their pods or namespaces have
-    /// the annotation skep.dev/request-metrics=true.
+    /// the annotation skep.dev/request-metrics=true. Exits with code 3 if it names a problem, and with code 1 if the answer is unknown.
     ///
     /// For a pod without a node, or with --scheduling, evaluates the scheduler's filters and scores now: the nodes that each filter removes,
     /// the best scores, and the changes that would make a node feasible. That requires only permission to get the pod. Names and details of
@@ -171,8 +170,12 @@ async fn run(command: Command, config: &Config, client: &HttpClient, namespace: 
     match command {
         Command::Status { nodes, output, details, codes } => {
             let asked = (fetch_reports(client, nodes.clone()), network::Loss::read(client, &nodes));
-            let (responses, loss) = futures::future::join(asked.0, asked.1).await;
+            let (responses, mut loss) = futures::future::join(asked.0, asked.1).await;
             let (responses, lossy) = (responses?, loss.warnings());
+            // Their own warning says why they count no packets.
+            let limited =
+                responses.iter().filter(|one| one.report.as_ref().is_ok_and(|it| it.limitation.is_some()));
+            limited.for_each(|one| loss.leave_out(&one.node));
             show_status(&responses, output, details)?;
             render::limitations(&responses).iter().for_each(|text| eprintln!("{}", output::warning(text)));
             if let Some(note) = unreachable::never_answered(render::findings(&responses)) {
@@ -180,9 +183,8 @@ async fn run(command: Command, config: &Config, client: &HttpClient, namespace: 
             }
             lossy.iter().for_each(|text| eprintln!("{}", output::warning(text)));
             loss.print_unknown();
-            let (warnings, is_complete) = show_warnings(client).await;
-            anyhow::ensure!(is_complete || !codes.are_detailed, exit::INCOMPLETE);
-            status_result(&responses, warnings + lossy.len(), codes)
+            let (warnings, is_complete) = show_warnings(client, !nodes.is_empty()).await;
+            status_result(&responses, warnings + lossy.len(), is_complete && loss.is_complete(), codes)
         }
         Command::Check(check::Subject::Ingresses(options)) => {
             check::of_cluster(client, &options, namespace).await
@@ -220,12 +222,18 @@ fn show_status(responses: &[NodeResponse], output: Output, details: bool) -> Res
     Ok(())
 }
 
-/// How `status` ends. Scripts rely on the code 0 for nodes that report problems, unless they ask for detailed codes.
-fn status_result(responses: &[NodeResponse], warnings: usize, codes: ExitCodes) -> Result<()> {
+/// How `status` ends. `is_complete` is about the checks other than the reports of nodes.
+fn status_result(
+    responses: &[NodeResponse],
+    warnings: usize,
+    is_complete: bool,
+    codes: ExitCodes,
+) -> Result<()> {
     let failed = responses.iter().filter(|response| response.report.is_err()).count();
     if failed > 0 {
         bail!("no report from {failed} of {} nodes; the output has the reasons", responses.len());
     }
+    anyhow::ensure!(is_complete || !codes.are_detailed, exit::INCOMPLETE);
     let mut reports = responses.iter().filter_map(|response| response.report.as_ref().ok());
     let excludes = render::findings(responses).any(|(_, peer)| peer.is_excluded());
     if codes.are_detailed && (warnings > 0 || excludes || reports.any(|report| !report.problems.is_empty())) {
@@ -234,9 +242,9 @@ fn status_result(responses: &[NodeResponse], warnings: usize, codes: ExitCodes) 
     Ok(())
 }
 
-/// Prints the warnings about the whole cluster, and what could not be read. Returns their number, and whether all was read that the user
-/// may read: the role for this command covers only the nodes.
-async fn show_warnings(client: &HttpClient) -> (usize, bool) {
+/// Prints the warnings about the whole cluster, and what could not be read. Returns their number, and whether all was read. A user who
+/// names nodes needs no permission for the rest of the cluster.
+async fn show_warnings(client: &HttpClient, names_nodes: bool) -> (usize, bool) {
     let (mut count, mut is_complete) = (0, true);
     for (subject, found) in [
         ("Pod CIDRs", pod_cidr_shortage(client).await),
@@ -248,9 +256,11 @@ async fn show_warnings(client: &HttpClient) -> (usize, bool) {
                 warnings.iter().for_each(|text| eprintln!("{}", output::warning(text)));
             }
             Err(status) if status.is_not_found() => {}
+            Err(status) if status.code == 403 && names_nodes => {}
             Err(status) => {
-                is_complete &= status.code == 403;
-                let text = format!("{subject} were not checked: {}.", status.message);
+                is_complete = false;
+                let remedy = if status.code == 403 { " To check only nodes, name them." } else { "" };
+                let text = format!("{subject} were not checked: {}.{remedy}", status.message);
                 eprintln!("{}", output::fill("Unknown: ", &output::printable_line(&text)));
             }
         }
@@ -330,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn problems_change_the_exit_code_of_status_only_on_request() {
+    fn problems_and_unknowns_change_the_exit_code_of_status() {
         use skep_observe::{NodeReport, Problem, UnreachablePeer};
         let problems = vec![Problem { subject: "maps".into(), message: "full".into() }];
         let (healthy, troubled) = (NodeReport::default(), NodeReport { problems, ..NodeReport::default() });
@@ -350,10 +360,14 @@ mod tests {
                 reports.into_iter().map(|report| super::NodeResponse { node: "a".into(), report }),
             );
             let codes = [false, true].map(|are_detailed| {
-                let result = super::status_result(&responses, warnings, super::ExitCodes { are_detailed });
+                let result =
+                    super::status_result(&responses, warnings, true, super::ExitCodes { are_detailed });
                 result.err().map_or(0, |error| crate::exit::code(&error))
             });
             assert_eq!(codes, expected, "{responses:?}");
+            let incomplete =
+                super::status_result(&responses, warnings, false, super::ExitCodes { are_detailed: true });
+            assert_eq!(crate::exit::code(&incomplete.unwrap_err()), 1);
         }
     }
 }

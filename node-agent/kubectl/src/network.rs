@@ -139,6 +139,23 @@ impl Loss {
         Some(TraceStep::unknown("packet loss", format!("in the last minute, {path}"), LOSS_REMEDY))
     }
 
+    /// Expects no figures of a node.
+    pub(crate) fn leave_out(&mut self, node: &str) {
+        self.unknown.retain(|(name, _)| name != node);
+    }
+
+    /// The step of a connection whose nodes were not all checked.
+    pub(crate) fn unknown_step(&self) -> Option<TraceStep> {
+        let (node, why) = self.unknown.first()?;
+        let finding = format!("packet loss was not checked on {node} ({})", why.trim());
+        Some(TraceStep::unknown("packet loss", finding, format!("see `kubectl skep status {node}`")))
+    }
+
+    /// Whether all nodes were checked.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.unknown.is_empty()
+    }
+
     /// Says on the standard error which nodes were not checked.
     pub(crate) fn print_unknown(&self) {
         let Some((node, why)) = self.unknown.first() else { return };
@@ -155,6 +172,14 @@ impl Loss {
 mod tests {
     use super::*;
     use skep_observe::{Figures, Interval, Measure, Subject};
+
+    #[test]
+    fn a_node_without_figures_is_unknown_unless_it_is_left_out() {
+        let mut loss = Loss::of(&[], vec![("a".into(), Err("late".into()))]);
+        assert!(!loss.is_complete() && loss.unknown_step().unwrap().finding.contains("on a (late)"));
+        loss.leave_out("a");
+        assert!(loss.is_complete() && loss.unknown_step().is_none());
+    }
 
     #[test]
     fn loss_is_shown_for_its_pair_of_nodes_although_another_node_is_silent() {

@@ -43,8 +43,11 @@ fn account(cluster: &TestCluster) -> Result<PathBuf> {
 
 fn report(cluster: &TestCluster) -> Result<Value> {
     let output = skep(cluster, &cluster.config.kubeconfig(), &["status", "-o", "json"])?;
-    anyhow::ensure!(output.code == Some(0) && output.stderr.is_empty(), "{output:?}");
-    let list: Value = serde_json::from_str(&output.stdout)?;
+    let list: Value = serde_json::from_str(&output.stdout).with_context(|| format!("{output:?}"))?;
+    let is_healthy = list["items"][0]["problems"] == json!([]);
+    let is_right =
+        if is_healthy { output.code == Some(0) && output.stderr.is_empty() } else { output.code == Some(3) };
+    anyhow::ensure!(is_right, "{output:?}");
     assert_eq!(list["items"].as_array().map(Vec::len), Some(1), "{list}");
     Ok(list["items"][0].clone())
 }
@@ -89,10 +92,13 @@ fn refused_ingress_and_missing_file_have_different_exit_codes(cluster: &TestClus
         "spec": {"ingressClassName": "skep", "defaultBackend": {"service": {"name": "a", "port": {"number": 80}}}},
     });
     fs::write(cluster.config.dir.join("ingress.json"), ingress.to_string())?;
-    let detailed = Some("--detailed-exit-code");
-    for (file, flag, code) in
-        [("ingress.json", None, 1), ("ingress.json", detailed, 3), ("missing", detailed, 1)]
-    {
+    let (detailed, plain) = (Some("--detailed-exit-code"), Some("--detailed-exit-code=false"));
+    for (file, flag, code) in [
+        ("ingress.json", None, 3),
+        ("ingress.json", detailed, 3),
+        ("ingress.json", plain, 1),
+        ("missing", None, 1),
+    ] {
         let mut check = plugin(&cluster.config.kubeconfig());
         let output = check
             .args(["check", "ingresses", "-f"])
@@ -119,9 +125,8 @@ fn a_list_or_file_that_a_check_cannot_read_changes_its_verdict(cluster: &TestClu
         cluster.kubectl(&Vec::from_iter(command.split(' ')))?;
     }
     let ends = |arguments: &[&str], code, parts: &[&str]| {
-        let arguments = [arguments, &["--detailed-exit-code"]].concat();
         cluster.wait(&format!("{arguments:?} to end with {code} and {parts:?}"), || {
-            skep(cluster, &cluster.config.kubeconfig(), &arguments)
+            skep(cluster, &cluster.config.kubeconfig(), arguments)
                 .is_ok_and(|o| o.code == Some(code) && parts.iter().all(|part| o.stdout.contains(part)))
         })
     };
@@ -170,7 +175,7 @@ fn kubectl_skep_status_reports_problems_to_authorized_users(cluster: &TestCluste
     let line = table.lines().find(|line| line.contains("conflicts")).context(table.clone())?;
     assert!(line.contains("default/two 192.0.2.77:80"), "{line}");
     assert!(table.lines().any(|line| line.starts_with("node-1") && line.contains("CONNTRACK")), "{table}");
-    let brief = skep(cluster, &cluster.config.kubeconfig(), &["status", "--detailed-exit-code"])?;
+    let brief = skep(cluster, &cluster.config.kubeconfig(), &["status"])?;
     assert!(brief.stdout.lines().next().is_some_and(|head| head.contains("SUBJECT")), "{brief:?}");
     assert!(brief.code == Some(3) && !brief.stdout.contains("CONNTRACK"), "{brief:?}");
     cluster.kubectl(&["delete", "service", "one"])?;
@@ -193,10 +198,11 @@ fn kubectl_skep_status_reports_problems_to_authorized_users(cluster: &TestCluste
     ];
     cluster.kubectl(&binding)?;
     cluster.wait("the new role to be effective", || {
-        skep(cluster, &account, &["status", "--details", "--detailed-exit-code"]).is_ok_and(|o| {
-            o.code == Some(0) && o.stdout.contains("skep_connect4") && o.stderr.contains("not checked")
-        })
+        skep(cluster, &account, &["status", "node-1", "--details"])
+            .is_ok_and(|o| o.code == Some(0) && o.stdout.contains("skep_connect4"))
     })?;
+    let partial = skep(cluster, &account, &["status"])?;
+    assert!(partial.code == Some(1) && partial.stderr.contains("not checked"), "{partial:?}");
 
     let metrics = cluster.api.get("/api/v1/nodes/node-1/proxy/metrics")?;
     let metrics = String::from_utf8(metrics.body)?;

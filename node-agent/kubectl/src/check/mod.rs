@@ -28,7 +28,7 @@ const ALLOWLISTS: [&str; 2] = ["allowlist-source-range", "whitelist-source-range
 pub(crate) enum Subject {
     /// Say for each Ingress what Skep's gateway would serve, ignore or refuse.
     ///
-    /// Reads any cluster, or files, and changes nothing. All classes count as Skep's. Exits with code 1 unless all Ingresses are served as
+    /// Reads any cluster, or files, and changes nothing. All classes count as Skep's. Exits with code 0 only if all Ingresses are served as
     /// written, no object or setting of another controller is lost, and everything could be read. Requires permission to list ingresses,
     /// ingressclasses, services, configmaps, deployments, daemonsets and the other controller's kinds in all namespaces, and to get the
     /// Secrets that Ingresses name.

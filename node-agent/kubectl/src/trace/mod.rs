@@ -176,8 +176,7 @@ impl Tracer<'_> {
     async fn loss(&self, client: &str, server: Option<&str>) -> Option<TraceStep> {
         let nodes = [client, server.filter(|server| *server != client)?].map(str::to_owned);
         let loss = Loss::read(self.api, &nodes).await;
-        loss.print_unknown();
-        loss.step(&nodes)
+        loss.step(&nodes).or_else(|| loss.unknown_step())
     }
 
     fn split<'n>(&'n self, object: &'n ObjectName) -> (&'n str, &'n str) {

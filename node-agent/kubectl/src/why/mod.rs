@@ -113,7 +113,7 @@ pub(crate) async fn run(client: &HttpClient, namespace: &str, options: &Options)
     result(verdict, options.codes)
 }
 
-/// As for `status`, an answer ends with the code 0 unless the user asks for detailed codes.
+/// How the command ends.
 fn result(verdict: Verdict, codes: ExitCodes) -> Result<()> {
     match verdict {
         Verdict::Cause if codes.are_detailed => Err(codes.problem("the output names a problem".to_owned())),
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn the_verdict_changes_the_exit_code_only_on_request() {
+    fn the_verdict_changes_the_exit_code() {
         let codes = |are_detailed| {
             [Verdict::Healthy, Verdict::Cause, Verdict::Unknown].map(|verdict| {
                 result(verdict, ExitCodes { are_detailed }).err().map_or(0, |error| exit::code(&error))
