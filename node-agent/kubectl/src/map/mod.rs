@@ -21,7 +21,9 @@ use cluster::Cluster;
 use skep_client::HttpClient;
 use std::io::Write as _;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use tempfile::NamedTempFile;
 use tokio::net::TcpListener;
 
 /// Options of the command.
@@ -50,9 +52,7 @@ pub(crate) async fn run(client: &HttpClient, options: &Options) -> Result<()> {
     let url = page(listener.local_addr()?, &token, &options.namespaces);
     let pods = pods::watch(client).await;
     writeln!(std::io::stdout(), "The map is at {url} until you press Ctrl-C.")?;
-    if options.open {
-        open(url);
-    }
+    let _redirect = options.open.then(|| open(url));
     let cluster = Cluster::new(client.clone(), pods);
     tokio::select! {
         () = serve::serve(listener, &token, &cluster) => Ok(()),
@@ -67,13 +67,29 @@ fn page(at: SocketAddr, token: &str, namespaces: &[String]) -> String {
     format!("http://{at}/{token}/{state}{}", namespaces.join(","))
 }
 
-/// Opens a page in the user's browser.
-fn open(url: String) {
+/// A file for this user alone that leads a browser to a page. All users can read the arguments of a browser, so these must not have the
+/// token.
+fn redirect(dir: &Path, url: &str) -> std::io::Result<NamedTempFile> {
+    let mut file = tempfile::Builder::new().prefix("skep-map-").suffix(".html").tempfile_in(dir)?;
+    writeln!(
+        file,
+        r#"<!doctype html><meta http-equiv="refresh" content="0;url={url}"><a href="{url}">Map</a>"#
+    )?;
+    Ok(file)
+}
+
+/// Opens a page in the user's browser. Returns the file for that, which is removed on drop.
+fn open(url: String) -> Option<NamedTempFile> {
+    // A browser in a snap has temporary files of its own.
+    let home = std::env::var_os("HOME").filter(|_| Path::new("/snap/bin").exists());
+    let file = redirect(&home.map_or_else(std::env::temp_dir, PathBuf::from), &url);
+    let file = file.inspect_err(|error| eprintln!("{error}; open {url} in a browser yourself")).ok()?;
+    let path = file.path().to_owned();
     let program = if cfg!(target_os = "macos") { "open" } else { "xdg-open" };
     // A thread, because the program may run as long as the browser.
     std::thread::spawn(move || {
         let mut browser = Command::new(program);
-        browser.arg(&url).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+        browser.arg(path).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         let problem = match browser.status() {
             Ok(status) if status.success() => return,
             Ok(status) => format!("{program} has failed ({status})"),
@@ -81,6 +97,7 @@ fn open(url: String) {
         };
         eprintln!("{problem}; open {url} in a browser yourself");
     });
+    Some(file)
 }
 
 #[cfg(test)]
@@ -88,6 +105,18 @@ mod tests {
     use super::*;
     use crate::Flags;
     use clap::Parser as _;
+
+    #[test]
+    fn only_the_user_can_read_the_file_with_the_token() {
+        use std::os::unix::fs::MetadataExt as _;
+        let dir = tempfile::tempdir().unwrap();
+        let file = redirect(dir.path(), "http://127.0.0.1:80/t0ken/#namespaces=a").unwrap();
+        let text = std::fs::read_to_string(file.path()).unwrap();
+        assert!(text.contains(r#"content="0;url=http://127.0.0.1:80/t0ken/#namespaces=a""#), "{text}");
+        assert_eq!(file.path().metadata().unwrap().mode() & 0o777, 0o600);
+        drop(file);
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
+    }
 
     #[test]
     fn the_page_begins_with_the_namespaces_of_the_command() {
