@@ -80,6 +80,8 @@ fn counts_of_requests_and_errors_equal_those_of_real_clients() -> Result<()> {
 
 fn h2load(nginx: &Counted<'_>) -> Result<()> {
     let line = "h2load -n 6000 -c 4 -m 20 -H 'authorization: hunter2' 'http://nginx:8080/orders/17?key=hunter2' /orders/18 /fail";
+    // The first requests for a route count as `other`.
+    nginx.run(line, [])?;
     let (output, counts) = nginx.run(line, ["route=/orders/{id} code=200", "route=/fail code=503", ""])?;
     assert_eq!(counts, [reported(&output, "status codes:")?, reported(&output, "4xx,")?, 6000], "{output}");
     Ok(())

@@ -67,7 +67,8 @@ fn connections_and_queries_have_the_names_of_pods(cluster: &TestCluster, service
 
 fn requests_are_counted_by_route_for_pods_that_ask_for_it(cluster: &TestCluster, other: &str) -> Result<()> {
     let mut counted = objects::deployment("shop", 1);
-    counted["spec"]["template"]["metadata"]["annotations"] = json!({"skep.dev/http-metrics": "true"});
+    counted["spec"]["template"]["metadata"]["annotations"] =
+        json!({"skep.dev/http-metrics": "true", "skep.dev/routes": "/whence,/slow"});
     cluster.create("/apis/apps/v1/namespaces/default/deployments", &counted)?;
     let service = cluster.create("/api/v1/namespaces/default/services", &objects::service("shop"))?;
     cluster.wait_endpoints("shop", 1)?;

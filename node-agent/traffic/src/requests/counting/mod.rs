@@ -19,7 +19,7 @@ use skep_abi::segment::{Ends, Segment, flags};
 use skep_metrics::{Exposition, Kind};
 use skep_observe::{CallReport, OperationReport, OutsideName, OutsideNames};
 use skep_protocols::{Connection, Findings, Operation, Pending, Protocol, Side, Unread, tls};
-use sums::{RequestSums, WorkloadSums, in_metrics, labels};
+use sums::{RequestSums, WorkloadSums, in_metrics, is_doubtful, labels};
 
 use crate::recent::Recent;
 
@@ -121,7 +121,8 @@ impl Counts {
         };
         let (link, sums) = (link(ends), self.sums.of(&pod.workload, at));
         for (mut call, count) in self.findings.calls.drain(..) {
-            sums.add(&mut call, count, &pod.patterns);
+            let connection = is_doubtful(&call.operation, &pod.patterns).then_some(*ends);
+            sums.add(&mut call, count, &pod.patterns, connection);
             self.clients.add((link, Some(call.operation.protocol)), &call, count, at);
             let operation = Operation { path: call.operation.path.take(), ..call.operation };
             self.operations.add((link.of_all_clients(), operation), &call, count, at);

@@ -23,6 +23,11 @@ fn is_variable(segment: &str) -> bool {
     segment.starts_with('{') && segment.ends_with('}')
 }
 
+/// Whether a route has a segment that a client has chosen, and that may therefore be a name or a token.
+pub(super) fn has_words(route: &str, patterns: &Patterns) -> bool {
+    !segments(route).all(is_variable) && patterns.find(route).is_none()
+}
+
 impl Pattern {
     /// Reads a pattern in one of the usual spellings. It is compared with routes, so its identifiers are replaced in the same way.
     /// An error is the remedy.

@@ -7,11 +7,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use foldhash::fast::RandomState;
+use skep_abi::segment::Ends;
 use skep_metrics::{Exposition, Family, Kind};
 use skep_protocols::{Call, Code, Findings, OTHER_ROUTE, Operation, Outcome, Protocol, Unread};
 
 use super::ServerWorkload;
-use super::routes::{Fold, Patterns, widest};
+use super::routes::{Fold, Patterns, has_words, widest};
 
 /// Maximum number of workloads, more than a node has pods; the one without requests for the longest time is forgotten.
 const MAX_WORKLOADS: usize = 256;
@@ -30,6 +31,8 @@ const MANY_VALUES: usize = 50;
 const FEW_CALLS: u64 = 2;
 /// Maximum number of folded positions of a workload.
 const MAX_FOLDS: usize = 32;
+/// In the metrics, a route with words is [`OTHER_ROUTE`] until so many connections have asked for it: names and tokens rarely recur.
+const CONNECTIONS: usize = 3;
 /// Maximum number of response codes of an operation; the others are [`Code::OTHER`].
 const MAX_CODES: usize = 16;
 
@@ -50,6 +53,10 @@ struct OperationSums {
     changed: u64,
     /// Whether further calls belong to a folded route. The sums stay until they were collected.
     is_folded: bool,
+    /// The connections with such calls, while they are fewer than [`CONNECTIONS`]. The operation is in the metrics only if this is empty.
+    first_connections: Vec<Ends>,
+    /// The calls from that time, which are not among the other sums.
+    withheld: u64,
 }
 
 /// The sums of one workload.
@@ -81,6 +88,12 @@ fn route(operation: &Operation) -> Option<&str> {
     operation.path.as_deref().filter(|path| operation.protocol == Protocol::Http1 && path.starts_with('/'))
 }
 
+/// Whether an operation may have a name or a token in its route.
+pub(super) fn is_doubtful(operation: &Operation, patterns: &Patterns) -> bool {
+    let path = operation.path.as_deref().filter(|path| path.starts_with('/'));
+    in_metrics(operation.protocol) == Protocol::Http1 && path.is_some_and(|route| has_words(route, patterns))
+}
+
 /// What an operation counts as if there is no room for it.
 pub(super) fn other(Operation { protocol, verb, .. }: &Operation) -> Operation {
     let verb = if in_metrics(*protocol) == Protocol::Http1 { verb } else { "" };
@@ -101,17 +114,32 @@ impl OperationSums {
     }
 
     fn calls(&self) -> u64 {
-        self.codes.values().sum()
+        self.codes.values().sum::<u64>() + self.withheld
+    }
+
+    fn is_withheld(&self) -> bool {
+        !self.first_connections.is_empty()
+    }
+
+    /// Notes a call on a connection; returns whether too few have asked for the operation.
+    fn withholds(&mut self, connection: Ends) -> bool {
+        if !self.first_connections.contains(&connection) {
+            self.first_connections.push(connection);
+        }
+        if self.first_connections.len() >= CONNECTIONS {
+            self.first_connections = Vec::new();
+        }
+        self.is_withheld()
     }
 }
 
 impl WorkloadSums {
-    /// Adds equal calls, and gives their operation the name that it has in the metrics.
-    pub(super) fn add(&mut self, call: &mut Call, count: u64, patterns: &Patterns) {
+    /// Adds equal calls, and gives their operation its name. Calls that are [doubtful](is_doubtful) come with their connection.
+    pub(super) fn add(&mut self, call: &mut Call, count: u64, patterns: &Patterns, connection: Option<Ends>) {
         let (protocol, at) = (call.operation.protocol, self.changed);
         call.operation.protocol = in_metrics(protocol);
         let known = patterns.is_empty().then(|| self.operations.get_mut(&call.operation)).flatten();
-        if let Some(sums) = known.filter(|sums| !sums.is_folded) {
+        if let Some(sums) = known.filter(|sums| !sums.is_folded && !sums.is_withheld()) {
             sums.add(call, count, at);
         } else {
             let used = self.name(&mut call.operation, call.may_be_made_up, patterns);
@@ -121,7 +149,15 @@ impl WorkloadSums {
                 .filter(|(index, _)| used >> index & 1 == 1)
                 .for_each(|(_, fold)| fold.1 = at);
             let before = self.operations.len();
-            self.operations.entry(call.operation.clone()).or_default().add(call, count, at);
+            let sums = self.operations.entry(call.operation.clone()).or_default();
+            let is_open = route(&call.operation).is_some() && (sums.is_withheld() || sums.codes.is_empty());
+            if connection.is_some_and(|connection| is_open && sums.withholds(connection)) {
+                (sums.withheld, sums.changed) = (sums.withheld + count, at);
+                self.operations.entry(other(&call.operation)).or_default().add(call, count, at);
+            } else {
+                sums.first_connections.clear();
+                sums.add(call, count, at);
+            }
             if self.operations.len() > before {
                 self.fold();
             }
@@ -133,11 +169,14 @@ impl WorkloadSums {
     pub(super) fn add_truncated(&mut self, call: &mut Call, patterns: &Patterns) {
         call.operation = self.name_of(call.operation.clone(), call.may_be_made_up, patterns);
         let operation = Operation { protocol: in_metrics(call.operation.protocol), ..call.operation.clone() };
-        let sums = self.operations.entry(operation).or_default();
+        let is_shown = self.operations.get(&operation).is_some_and(|sums| !sums.is_withheld());
+        let is_withheld = !is_shown && is_doubtful(&operation, patterns);
+        let sums =
+            self.operations.entry(if is_withheld { other(&operation) } else { operation }).or_default();
         (sums.truncated, sums.changed) = (sums.truncated + 1, self.changed);
     }
 
-    /// The name that an operation would have in the metrics.
+    /// The name that an operation would get.
     pub(super) fn name_of(
         &self,
         mut operation: Operation,
@@ -294,7 +333,7 @@ impl RequestSums {
         let (mut http, mut calls) = (Vec::new(), Vec::new());
         for (workload, sums) in &workloads {
             for (Operation { protocol, verb, path }, sums) in
-                sums.operations.iter().collect::<BTreeMap<_, _>>()
+                sums.operations.iter().filter(|(_, sums)| !sums.is_withheld()).collect::<BTreeMap<_, _>>()
             {
                 let name = path.as_deref().unwrap_or(verb);
                 match protocol {
@@ -370,7 +409,7 @@ mod tests {
 
     impl WorkloadSums {
         fn get(&mut self, route: &str, code: u16) {
-            self.add(&mut get(route, code, Some(30)), 1, &Patterns::default());
+            self.add(&mut get(route, code, Some(30)), 1, &Patterns::default(), None);
         }
     }
 
@@ -438,7 +477,7 @@ mod tests {
         let (mut sums, web) = (RequestSums::default(), workload("web"));
         let mut is_named = |number: usize| {
             let (route, mut call) = (format!("/api/m{number}"), get(&format!("/api/m{number}"), 200, None));
-            sums.of(&web, 1).add(&mut call, 3 + number as u64, &Patterns::default());
+            sums.of(&web, 1).add(&mut call, 3 + number as u64, &Patterns::default(), None);
             call.operation.path.as_deref() == Some(&*route)
         };
         assert!((0..MAX_ROUTES).all(&mut is_named));
@@ -449,7 +488,7 @@ mod tests {
     fn idle_routes_of_a_busy_workload_are_forgotten_and_declared_ones_have_their_names() {
         let (mut sums, web) = (RequestSums::default(), workload("web"));
         sums.of(&web, 0).get("/old", 200);
-        sums.of(&web, 1).add(&mut get("/files/a/b", 404, None), 1, &Patterns::parse("/files/*"));
+        sums.of(&web, 1).add(&mut get("/files/a/b", 404, None), 1, &Patterns::parse("/files/*"), None);
         sums.expire(QUIET);
         assert_eq!(counters(&sums), [r#"route="/files/*",code="404"} 1"#]);
     }

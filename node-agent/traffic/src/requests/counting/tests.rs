@@ -14,7 +14,8 @@ pub(super) fn get(route: &str, code: u16, millis: Option<u64>) -> Call {
 
 fn pod(name: &str) -> Arc<ServerPod> {
     let workload = Arc::new(ServerWorkload { namespace: "shop".into(), name: name.into() });
-    Arc::new(ServerPod { workload, ..ServerPod::default() })
+    let patterns = Patterns::parse("/orders/{id} /files/{id} /hang");
+    Arc::new(ServerPod { workload, patterns, ..ServerPod::default() })
 }
 
 /// A client of the workload `web`.
@@ -270,4 +271,26 @@ fn request_from_before_the_start_of_the_agent_is_counted_with_its_response() {
     client.segment(0, flags::SENT, OK);
     assert_eq!((client.sums().requests, client.sums().timed), (1, 0));
     client.assert_metric("skep_http_requests_total", r#"method="unknown",route="unknown",code="200"} 1"#);
+}
+
+#[test]
+fn a_route_becomes_a_label_only_when_several_connections_have_asked_for_it() {
+    let mut client = Client::new();
+    let mut ask = |paths: &[&str]| {
+        client.reconnect();
+        for path in paths {
+            client.get(path);
+            client.segment(1, flags::SENT, OK);
+        }
+        client.requests.metrics(client.now)
+    };
+    ask(&["/users/alice", "/users/alice", "/users/alice", "/carts/17"]);
+    let text = ask(&["/users/alice", "/carts/18", "/"]);
+    assert!(!text.contains("alice") && !text.contains("carts"), "{text}");
+    assert!(!ask(&["/carts/19", "/carts/20"]).contains("alice"));
+    for (route, count) in [("other", 6), ("/carts/{id}", 2), ("/", 1)] {
+        let rest = format!(r#"method="GET",route="{route}",code="200"}} {count}"#);
+        client.assert_metric("skep_http_requests_total", &rest);
+    }
+    assert_eq!(client.operations()["GET /carts/{id}"], (4, 0), "reports have all calls under their route");
 }
