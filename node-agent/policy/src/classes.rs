@@ -334,13 +334,16 @@ impl Division<'_> {
             let ranges: Vec<Block> = ranges.map(|&(base, prefix)| Block::new(base, prefix)).collect();
             let covering =
                 parts.iter().filter(|(part, _)| ranges.iter().any(|range| part.has_all_of(*range)));
+            let by_address =
+                parts.iter().filter(|(part, _)| !part.is_node && part.has_all_of(address.into()));
             let lists = [
-                self.list_of_block(address.into()),
+                self.list(by_address.map(|(_, peer)| *peer), Vec::new())?,
                 domains.get(&address).copied().unwrap_or_default(),
                 self.list_of_pod(&dns_pod())?,
                 self.list(covering.map(|(_, peer)| *peer), Vec::new())?,
             ];
-            let [groups, as_pod, in_pod_range] = [2, 3, 4].map(|count| self.joined(&lists[..count]));
+            let groups = self.joined(&[self.list_of_block(address.into()), lists[1]]);
+            let [as_pod, in_pod_range] = [3, 4].map(|count| self.joined(&lists[..count]));
             let mut digest = Digest::new("dns");
             digest.ids(&groups);
             digest.ids(&as_pod);

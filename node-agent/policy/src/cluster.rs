@@ -4,9 +4,12 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use serde_json::Value;
 use skep_object::Object;
 
-/// Labels of a pod or namespace.
+use crate::blocks::Block;
+
+/// Labels of a pod, namespace or node.
 pub type Labels = BTreeMap<Box<str>, Box<str>>;
 
 /// A named port of a pod's container.
@@ -42,6 +45,39 @@ pub struct LocalPod {
     pub any_source: bool,
 }
 
+/// What policies select a node by, and the addresses at which pods reach it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Machine {
+    pub(crate) labels: Labels,
+    pub(crate) addresses: Vec<Block>,
+}
+
+impl Machine {
+    /// Reads a Node. Besides the addresses that it lists, a node has the first two of each of its pod CIDRs, which no pod gets.
+    #[must_use]
+    pub fn read(node: &Object) -> Self {
+        let tree = node.value();
+        let listed = tree["status"]["addresses"].as_array().into_iter().flatten();
+        let listed = listed.filter_map(|one| one["address"].as_str()?.parse::<IpAddr>().ok());
+        let ranges = tree["spec"]["podCIDRs"].as_array().into_iter().flatten().filter_map(Value::as_str);
+        let first_two =
+            ranges.filter_map(Block::parse).map(|range| Block { length: range.length.max(127), ..range });
+        Self {
+            labels: node.meta().labels.clone(),
+            addresses: listed.map(Block::from).chain(first_two).collect(),
+        }
+    }
+
+    /// Adds the link-local addresses if it has one of these addresses of the pods' own node, which is their only neighbour.
+    #[must_use]
+    pub fn seen_from(mut self, node: &[IpAddr]) -> Self {
+        if node.iter().any(|address| self.addresses.contains(&Block::from(*address))) {
+            self.addresses.extend(Block::parse("fe80::/10"));
+        }
+        self
+    }
+}
+
 /// A DNS server of the cluster that is a process of the node instead of a pod. Policies treat it as a pod of `kube-system` with the
 /// label `k8s-app: kube-dns` that listens on port 53.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -61,6 +97,8 @@ pub struct Cluster {
     pub cluster_policies: Vec<Arc<Object>>,
     /// Labels of each namespace.
     pub namespaces: BTreeMap<Box<str>, Arc<Labels>>,
+    /// All nodes; may be empty unless a ClusterNetworkPolicy [selects nodes](crate::selects_nodes).
+    pub nodes: Vec<Arc<Machine>>,
     /// Pods of the whole cluster by address, without those in the host's network and those that have terminated.
     pub addresses: BTreeMap<IpAddr, Arc<Pod>>,
     /// Pods on this node.

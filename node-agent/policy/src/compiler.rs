@@ -7,13 +7,13 @@ use skep_abi::policy::rule_set;
 use skep_dataplane::{PolicyRoom, PolicyTables};
 use skep_object::Object;
 
-use crate::Cluster;
 use crate::admission::{Admission, Refusals, Refused};
 use crate::budget::Budget;
 use crate::policy::Policy;
-use crate::read::{cluster_network_policy, network_policy};
+use crate::read::{cluster_network_policy, network_policy, selects_nodes};
 use crate::tables::{DomainRules, Node, PoliciesOfPods};
 use crate::transition::steps;
+use crate::{Cluster, Machine};
 
 /// The result of [`Compiler::update`].
 #[derive(Debug, Default)]
@@ -44,13 +44,15 @@ pub fn compile(cluster: &Cluster) -> PolicyTables {
 }
 
 /// Reads a policy of one kind.
-type Read = fn(&Object) -> Policy;
+type Read = fn(&Object, &[Arc<Machine>]) -> Policy;
 
 /// Computes the contents of the eBPF maps. It keeps the last ones, to compare, and the policies that it has read.
 #[derive(Debug, Default)]
 pub struct Compiler {
     /// By the address of the object, which is kept with it.
     policies: HashMap<usize, (Arc<Object>, Policy)>,
+    /// The nodes with which they were read.
+    nodes: Vec<Arc<Machine>>,
     tables: PolicyTables,
     room: PolicyRoom,
     refusals: Refusals,
@@ -124,12 +126,21 @@ impl Compiler {
     /// Reads the policies that are new or changed, and forgets those that are gone.
     fn read_policies(&mut self, cluster: &Cluster) {
         let mut known = std::mem::take(&mut self.policies);
-        let kinds: [(&[Arc<Object>], Read); 2] =
-            [(&cluster.policies, network_policy), (&cluster.cluster_policies, cluster_network_policy)];
+        if self.nodes != cluster.nodes {
+            self.nodes.clone_from(&cluster.nodes);
+            for object in cluster.cluster_policies.iter().filter(|object| selects_nodes(object)) {
+                known.remove(&Arc::as_ptr(object).addr());
+            }
+        }
+        let kinds: [(&[Arc<Object>], Read); 2] = [
+            (&cluster.policies, |object, _| network_policy(object)),
+            (&cluster.cluster_policies, cluster_network_policy),
+        ];
         for (objects, read) in kinds {
             for object in objects {
                 let address = Arc::as_ptr(object).addr();
-                let policy = known.remove(&address).unwrap_or_else(|| (object.clone(), read(object)));
+                let policy =
+                    known.remove(&address).unwrap_or_else(|| (object.clone(), read(object, &cluster.nodes)));
                 self.policies.insert(address, policy);
             }
         }

@@ -38,10 +38,11 @@ mod verdicts;
 #[cfg(feature = "kernel")]
 pub use admission::Refused;
 pub use classes::{DNS_PORT, dns_pod};
-pub use cluster::{Cluster, Labels, LocalPod, NamedPort, Pod, Server};
+pub use cluster::{Cluster, Labels, LocalPod, Machine, NamedPort, Pod, Server};
 #[cfg(feature = "kernel")]
 pub use compiler::{Compiler, Update, compile};
 pub use policy::Origin;
+pub use read::selects_nodes;
 #[cfg(feature = "kernel")]
 pub use tables::{DomainRules, PoliciesOfPods};
 pub use verdicts::{Connection, Party, Refusal, Verdicts};

@@ -45,6 +45,8 @@ pub(crate) struct Peer {
     pub(crate) members: Members,
     /// The number of its blocks, selectors and patterns.
     pub(crate) size: usize,
+    /// Whether it is a block that stands for a node, and so not for the DNS server there, which counts as a pod.
+    pub(crate) is_node: bool,
 }
 
 /// The addresses of a [`Peer`].
@@ -73,7 +75,7 @@ impl Peer {
             }
         }
         add_selector(&mut digest, &selector.pods);
-        Arc::new(Self { id: digest.finish(), members: Members::Pods(selector), size: 1 })
+        Arc::new(Self { id: digest.finish(), members: Members::Pods(selector), size: 1, is_node: false })
     }
 
     /// A peer with the addresses in a block that are in none of the exceptions.
@@ -93,14 +95,32 @@ impl Peer {
         }
         except.sort_unstable_by_key(|block| (block.base, block.length));
         except.dedup_by(|inner, outer| outer.contains(*inner));
-        Arc::new(Self { id: digest.finish(), size: 1 + except.len(), members: Members::Block(block, except) })
+        Arc::new(Self {
+            id: digest.finish(),
+            size: 1 + except.len(),
+            members: Members::Block(block, except),
+            is_node: false,
+        })
+    }
+
+    /// A peer with addresses of a node.
+    pub(crate) fn node(block: Block) -> Arc<Self> {
+        let mut digest = Digest::new("node");
+        digest.number(block.length);
+        digest.number(block.base);
+        Arc::new(Self {
+            id: digest.finish(),
+            members: Members::Block(block, Vec::new()),
+            size: 1,
+            is_node: true,
+        })
     }
 
     /// A peer with the addresses of DNS names that match a pattern.
     pub(crate) fn domain(pattern: Box<str>) -> Arc<Self> {
         let mut digest = Digest::new("domain");
         digest.text(&pattern);
-        Arc::new(Self { id: digest.finish(), members: Members::Domain(pattern), size: 1 })
+        Arc::new(Self { id: digest.finish(), members: Members::Domain(pattern), size: 1, is_node: false })
     }
 
     /// A peer with the addresses of all peers of a rule.
@@ -111,7 +131,12 @@ impl Peer {
             return single.clone();
         }
         let id = Id::of_union(&peers.iter().map(|peer| peer.id).collect::<Vec<_>>());
-        Arc::new(Self { id, size: peers.iter().map(|peer| peer.size).sum(), members: Members::Any(peers) })
+        Arc::new(Self {
+            id,
+            size: peers.iter().map(|peer| peer.size).sum(),
+            members: Members::Any(peers),
+            is_node: false,
+        })
     }
 
     /// The peers that it consists of, or itself.

@@ -51,7 +51,8 @@ impl Verdicts {
     /// Reads the policies and namespaces of a cluster.
     #[must_use]
     pub fn new(cluster: &Cluster) -> Self {
-        let global = cluster.cluster_policies.iter().map(|object| cluster_network_policy(object));
+        let global =
+            cluster.cluster_policies.iter().map(|object| cluster_network_policy(object, &cluster.nodes));
         let mut policies: Vec<Policy> =
             cluster.policies.iter().map(|object| network_policy(object)).chain(global).collect();
         policies.sort_unstable_by(Policy::precedence);

@@ -73,6 +73,7 @@ fn decide(cluster: &Cluster, pod: &LocalPod, connection: &PodConnection) -> Deci
         namespaces: namespaces.map(|(name, labels)| (name.clone(), labels.clone())).collect(),
         addresses: peer.map(|peer| (connection.peer, peer.clone())).into_iter().collect(),
         local: vec![pod.clone()],
+        nodes: cluster.nodes.clone(),
         dns: cluster.dns.clone(),
         pod_ranges: cluster.pod_ranges.clone(),
         domains: domains.map(|(name, _)| (name.clone(), vec![connection.peer])).collect(),

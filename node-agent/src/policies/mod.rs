@@ -1,7 +1,7 @@
 //! Network policies: follows the policies and what they refer to, and writes the rules of this node's pods to the dataplane.
 //!
 //! `follow` reads from the API server, `state` has what is known, `skep_policy` computes the tables from that, and `enforce` writes them.
-//! Namespaces are followed only while there are policies; the pods of other nodes and addresses of DNS names (`resolve`) only where the
+//! Namespaces are followed only while there are policies, and nodes while one selects them; the pods of other nodes and addresses of DNS names (`resolve`) only where the
 //! policies for this node's pods refer to them.
 
 mod decision;
@@ -140,6 +140,7 @@ impl Shared {
         status: AgentStatus,
     ) {
         let domain_file = DomainFile(domains.file);
+        self.state.lock().addresses.clone_from(&node);
         self.state.lock().domains = domain_file.load(self.began.elapsed());
         tasks::spawn(self.clone().follow_domains(domains.server, node.clone(), status.clone()));
         tasks::spawn(self.clone().expire_domains(dataplane.clone()));

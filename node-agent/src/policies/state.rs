@@ -9,7 +9,7 @@ use skep_client::{Change, Collection, CollectionUpdate};
 use skep_dataplane::PodAttachment;
 use skep_object::{Object, Status};
 use skep_observe::DomainWatch;
-use skep_policy::{Cluster, DomainRules, Labels, LocalPod, PoliciesOfPods, Server};
+use skep_policy::{Cluster, DomainRules, Labels, LocalPod, Machine, PoliciesOfPods, Server, selects_nodes};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -26,6 +26,8 @@ pub(super) enum Source {
     Policies,
     ClusterPolicies,
     Namespaces,
+    /// With their labels, which the informer of the agent lacks.
+    Nodes,
     /// The pods of all namespaces.
     Peers,
     /// The pods of one namespace.
@@ -44,6 +46,7 @@ impl Source {
                 vec![Collection::cluster_network_policies()]
             }
             Self::Namespaces => vec![Collection::core("namespaces")],
+            Self::Nodes => vec![Collection::core("nodes")],
             // Only Skep's API server has the first one.
             Self::Peers => {
                 vec![Collection::of("network.skep.dev", "v1", "podpeers"), Collection::core("pods")]
@@ -59,6 +62,7 @@ impl Source {
             Self::Policies => "networkpolicies",
             Self::ClusterPolicies => "clusternetworkpolicies",
             Self::Namespaces => "namespaces",
+            Self::Nodes => "nodes",
             Self::Peers | Self::PeersIn(_) => "the cluster's pods",
         }
     }
@@ -80,6 +84,7 @@ pub(super) type Needs = BTreeSet<Source>;
 struct Policy {
     object: Arc<Object>,
     peers: Vec<PeerScope>,
+    has_nodes: bool,
 }
 
 impl PartialEq for Policy {
@@ -112,6 +117,7 @@ pub(super) struct State {
     policies: Collected<Policy>,
     cluster_policies: Collected<Policy>,
     namespaces: Collected<Arc<Labels>>,
+    nodes: Collected<Arc<Machine>>,
     peers: BTreeMap<Source, Collected<Peer>>,
     needs: Needs,
     /// Namespaces of the attached interfaces, whose pods may have been deleted by force.
@@ -127,6 +133,8 @@ pub(super) struct State {
     failures: BTreeMap<Source, Status>,
     /// Where pods may ask to send from any address.
     pub(super) any_source: AnySource,
+    /// The addresses of this node.
+    pub(super) addresses: Vec<IpAddr>,
     /// See [`Cluster::pod_ranges`].
     pub(super) pod_ranges: Vec<(IpAddr, u8)>,
     /// The policies that applied to each pod at the last update.
@@ -143,11 +151,18 @@ impl State {
         let was_refused = self.failures.remove(&source).is_some_and(|status| is_refusal(&status));
         let differs = match source {
             Source::Policies => self.policies.apply(update, |object| {
-                Some(Policy { object: object.clone(), peers: peer_scopes(&object.value()) })
+                Some(Policy { object: object.clone(), peers: peer_scopes(&object.value()), has_nodes: false })
             }),
-            Source::ClusterPolicies => self
-                .cluster_policies
-                .apply(update, |object| Some(Policy { object: object.clone(), peers: vec![PeerScope::All] })),
+            Source::ClusterPolicies => self.cluster_policies.apply(update, |object| {
+                Some(Policy {
+                    object: object.clone(),
+                    peers: vec![PeerScope::All],
+                    has_nodes: selects_nodes(object),
+                })
+            }),
+            Source::Nodes => self
+                .nodes
+                .apply(update, |object| Some(Arc::new(Machine::read(object).seen_from(&self.addresses)))),
             Source::Namespaces => {
                 self.namespaces.apply(update, |object| Some(Arc::new(object.meta().labels.clone())))
             }
@@ -182,6 +197,7 @@ impl State {
             // Always followed.
             Source::Policies | Source::ClusterPolicies => {}
             Source::Namespaces => self.namespaces = Collected::default(),
+            Source::Nodes => self.nodes = Collected::default(),
             Source::Peers | Source::PeersIn(_) => _ = self.peers.remove(source),
         }
         self.failures.remove(source);
@@ -228,6 +244,7 @@ impl State {
             .map(|namespaces| namespaces.into_iter().map(|name| Source::PeersIn(name.into())).collect());
         let mut needs: Needs = peers.unwrap_or_else(|| [Source::Peers].into());
         needs.extend((self.policy_count() > 0).then_some(Source::Namespaces));
+        needs.extend(self.cluster_policies.values().any(|policy| policy.has_nodes).then_some(Source::Nodes));
         self.needs = needs;
     }
 
@@ -243,7 +260,7 @@ impl State {
         let local: BTreeSet<&str> =
             self.own.values().map(|own| &*own.pod.namespace).chain(attached).collect();
         let (mut found, mut selectors) = (BTreeSet::new(), 0);
-        for Policy { object, peers } in self.policies.values() {
+        for Policy { object, peers, .. } in self.policies.values() {
             let own = &*object.meta().namespace;
             for scope in peers.iter().filter(|_| local.contains(own)) {
                 match scope {
@@ -270,6 +287,7 @@ impl State {
             Source::Policies => self.policies.is_complete,
             Source::ClusterPolicies => self.cluster_policies.is_complete,
             Source::Namespaces => self.namespaces.is_complete,
+            Source::Nodes => self.nodes.is_complete,
             Source::Peers | Source::PeersIn(_) => {
                 self.peers.get(source).is_some_and(|peers| peers.is_complete)
             }
@@ -345,6 +363,7 @@ impl State {
             policies: objects(&self.policies),
             cluster_policies: objects(&self.cluster_policies),
             namespaces: self.namespaces.named().map(|(name, labels)| (name.into(), labels.clone())).collect(),
+            nodes: self.nodes.values().cloned().collect(),
             addresses,
             local: interfaces.iter().map(|interface| interface.pod.clone()).collect(),
             dns,
@@ -366,6 +385,30 @@ mod tests {
 
     fn list(items: Vec<Arc<Object>>) -> CollectionUpdate {
         CollectionUpdate::Page { items, is_first: true, is_last: true }
+    }
+
+    #[test]
+    fn nodes_are_awaited_only_for_policies_that_select_them() {
+        let policy = |peer: Value| {
+            let spec = json!({"egress": [{"action": "Deny", "to": [peer]}]});
+            list(vec![object(json!({"metadata": {"name": "a"}, "spec": spec}))])
+        };
+        let mut state = State::default();
+        state.apply(Source::ClusterPolicies, policy(json!({"namespaces": {}})));
+        for source in [Source::Policies, Source::Namespaces, Source::Peers] {
+            state.apply(source, list(Vec::new()));
+        }
+        assert_eq!(state.missing(), None);
+        state.apply(Source::ClusterPolicies, policy(json!({"nodes": {}})));
+        assert!(state.missing().unwrap().contains("has not sent nodes"));
+        let node = |role: &str, beat: u8| {
+            let metadata = json!({"name": "n1", "labels": {"role": role}});
+            list(vec![object(json!({"metadata": metadata, "status": {"conditions": [beat]}}))])
+        };
+        let differs =
+            [("a", 1), ("a", 2), ("b", 2)].map(|(role, beat)| state.apply(Source::Nodes, node(role, beat)));
+        assert_eq!(differs, [true, false, true]);
+        assert_eq!((state.missing(), state.cluster(&[]).nodes.len()), (None, 1));
     }
 
     #[test]

@@ -7,12 +7,21 @@ use skep_abi::proto;
 use skep_object::{LabelSelector, Object};
 
 use super::{cidr, domain_peer, items, port, port_range, selector};
+use crate::Machine;
 use crate::peer::{Peer, PodSelector, Scope};
 use crate::policy::{Action, Policy, Ports, Rule, Tier};
 use crate::traffic::{ALL_PORTS, Traffic};
 
-/// Reads a ClusterNetworkPolicy.
-pub(crate) fn cluster_network_policy(object: &Object) -> Policy {
+/// Whether a ClusterNetworkPolicy depends on the nodes of the cluster.
+#[must_use]
+pub fn selects_nodes(policy: &Object) -> bool {
+    let tree = policy.value();
+    let mut peers = items(&tree["spec"]["egress"]).iter().flat_map(|rule| items(&rule["to"]));
+    peers.any(|peer| !peer["nodes"].is_null())
+}
+
+/// Reads a ClusterNetworkPolicy. Its selectors of nodes become the addresses that these have now.
+pub(crate) fn cluster_network_policy(object: &Object, nodes: &[Arc<Machine>]) -> Policy {
     let tree = object.value();
     let spec = &tree["spec"];
     let tier = match spec["tier"].as_str() {
@@ -33,18 +42,23 @@ pub(crate) fn cluster_network_policy(object: &Object) -> Policy {
         }
     }
     policy.priority = spec["priority"].as_i64().unwrap_or_default();
-    policy.ingress = read_rules(&mut policy, spec, "ingress", "from");
-    policy.egress = read_rules(&mut policy, spec, "egress", "to");
+    policy.ingress = read_rules(&mut policy, spec, "ingress", "from", nodes);
+    policy.egress = read_rules(&mut policy, spec, "egress", "to", nodes);
     policy
 }
 
 /// The rules for a direction; none if there are none, since then the policy does not affect it.
-fn read_rules(policy: &mut Policy, spec: &Value, direction: &str, side: &str) -> Option<Vec<Rule>> {
+fn read_rules(
+    policy: &mut Policy,
+    spec: &Value,
+    direction: &str,
+    side: &str,
+    nodes: &[Arc<Machine>],
+) -> Option<Vec<Rule>> {
     let mut rules = Vec::new();
     for (index, rule) in items(&spec[direction]).iter().enumerate() {
         let at = format!("spec.{direction}[{index}]");
-        let mut ignored = Vec::new();
-        match read_rule(rule, side, &mut ignored) {
+        match read_rule(rule, side, nodes) {
             Ok(rule) => rules.push(rule),
             // The API demands this of rules with fields that an implementation does not know.
             Err(why) if rule["action"] == "Accept" => {
@@ -55,12 +69,11 @@ fn read_rules(policy: &mut Policy, spec: &Value, direction: &str, side: &str) ->
                 rules.push(Rule::deny_all());
             }
         }
-        ignored.iter().for_each(|peer| policy.report(&format!("{at}.{peer}")));
     }
     (!rules.is_empty()).then_some(rules)
 }
 
-fn read_rule(rule: &Value, side: &str, ignored: &mut Vec<String>) -> Result<Rule, String> {
+fn read_rule(rule: &Value, side: &str, nodes: &[Arc<Machine>]) -> Result<Rule, String> {
     let action = match rule["action"].as_str() {
         Some("Accept") => Action::Accept,
         Some("Deny") => Action::Deny,
@@ -72,14 +85,12 @@ fn read_rule(rule: &Value, side: &str, ignored: &mut Vec<String>) -> Result<Rule
         return Err(format!("`{side}` is empty"));
     }
     let mut peers = Vec::new();
-    for (index, peer) in list.iter().enumerate() {
+    for peer in list {
         let domains = if side == "to" { items(&peer["domainNames"]) } else { &[] };
-        if !peer["nodes"].is_null() {
-            let why = "`nodes` is not supported; use `networks`";
-            if action != Action::Accept {
-                return Err(why.to_owned());
-            }
-            ignored.push(format!("{side}[{index}] matches nothing: {why}"));
+        if side == "to" && !peer["nodes"].is_null() {
+            let selector = selector(&peer["nodes"])?;
+            let selected = nodes.iter().filter(|node| selector.matches(&node.labels));
+            peers.extend(selected.flat_map(|node| &node.addresses).copied().map(Peer::node));
         } else if domains.is_empty() {
             peers.extend(read_peers(peer)?);
         } else if action == Action::Accept {

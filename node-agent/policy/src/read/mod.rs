@@ -13,6 +13,7 @@ use crate::peer::{self, Peer};
 use crate::traffic::Range;
 
 pub(crate) use cluster::cluster_network_policy;
+pub use cluster::selects_nodes;
 pub(crate) use network::network_policy;
 
 /// The entries of a list, which may be absent.

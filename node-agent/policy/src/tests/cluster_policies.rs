@@ -1,13 +1,15 @@
 //! ClusterNetworkPolicies: tiers, priorities, actions, peers and protocols.
 
 use std::slice::from_ref;
+use std::sync::Arc;
 
 use serde_json::{Value, json};
 use skep_abi::policy::rule_set;
 use skep_abi::proto::{ICMP, SCTP, TCP, UDP};
+use skep_object::Object;
 
 use super::{Network, cluster_policy, labels, network_policy};
-use crate::Update;
+use crate::{Machine, Server, Update};
 
 const PODS: [&str; 3] = ["x/a", "x/b", "y/a"];
 
@@ -134,22 +136,49 @@ fn networks_match_pods_and_other_addresses() {
     assert!(!network.reaches("x/a", "fd12::1", TCP, 80));
 }
 
+/// A node with the label `role`, and addresses and pod CIDRs of both families.
+fn machine(number: u8, role: &str) -> Arc<Machine> {
+    let addresses = [format!("node-{number}"), format!("192.0.2.{number}"), format!("2001:db8::{number}")];
+    let node = json!({"metadata": {"name": "n", "labels": {"role": role}},
+        "spec": {"podCIDRs": [format!("10.245.{number}.0/24"), format!("fd01:{number}::/64")]},
+        "status": {"addresses": addresses.map(|address| json!({"address": address}))}});
+    Arc::new(Machine::read(&Object::from_value(node, 1, &[]).unwrap()).seen_from(&[[192, 0, 2, 1].into()]))
+}
+
 #[test]
-fn peers_that_are_not_supported_match_nothing_or_deny_everything() {
-    let mut network = Network::new(&PODS);
-    let nodes =
-        |action: &str| json!({"action": action, "to": [{"nodes": {}}, {"networks": ["192.0.2.0/24"]}]});
-    let rest = json!({"action": "Deny", "to": [{"networks": ["0.0.0.0/0"]}]});
-    let update = apply(&mut network, &[egress(json!([nodes("Accept"), rest]))], &[]);
-    let problem = "ClusterNetworkPolicy c0: spec.egress[0].to[0] matches nothing: `nodes` is not supported; \
-                   use `networks`";
-    assert_eq!(update.problems, [problem]);
-    assert!(network.reaches("x/a", "192.0.2.1", TCP, 80) && !network.reaches("x/a", "192.0.3.1", TCP, 80));
-    for action in ["Deny", "Pass"] {
-        let problems = apply(&mut network, &[egress(json!([nodes(action)]))], &[]).problems;
-        assert!(problems.len() == 1 && problems[0].contains("denies everything"), "{problems:?}");
-        assert!(!network.reaches("x/a", "fd12::1", TCP, 80), "{action}");
+fn nodes_are_selected_by_labels_with_all_their_addresses() {
+    let rule =
+        |action: &str| json!({"action": action, "to": [{"nodes": {"matchLabels": {"role": "server"}}}]});
+    let rest = json!({"action": "Deny", "to": [{"networks": ["0.0.0.0/0", "::/0"]}]});
+    for (rules, accepts) in [(json!([rule("Deny")]), false), (json!([rule("Accept"), rest]), true)] {
+        let mut network = with(&[egress(rules)], &[]);
+        // The policy stays the same while the labels change.
+        for roles in [["server", "worker"], ["worker", "server"], ["worker", "worker"]] {
+            network.cluster.nodes = vec![machine(1, roles[0]), machine(2, roles[1])];
+            assert_eq!(network.update().problems, [""; 0]);
+            assert_eq!(network.reaches("x/a", "fe80::1", TCP, 22), accepts == (roles[0] == "server"));
+            for (number, role) in [1, 2].into_iter().zip(roles) {
+                let reaches =
+                    |form: &str| network.reaches("x/a", &form.replace('N', &number.to_string()), TCP, 22);
+                for own in ["192.0.2.N", "2001:db8::N", "10.245.N.0", "10.245.N.1", "fd01:N::1"] {
+                    assert_eq!(reaches(own), accepts == (role == "server"), "{own} of {number} in {roles:?}");
+                }
+                for other in ["192.0.3.N", "10.245.N.2", "fd01:N::2"] {
+                    assert_eq!(reaches(other), !accepts, "{other}");
+                }
+            }
+        }
     }
+}
+
+#[test]
+fn a_rule_that_denies_all_nodes_leaves_pods_and_the_dns_of_the_node() {
+    let mut network = Network::new(&PODS);
+    network.cluster.nodes = vec![machine(1, "server")];
+    network.cluster.dns = vec![Server { address: [192, 0, 2, 1].into(), port: 10_053 }];
+    apply(&mut network, &[egress(json!([{"action": "Deny", "to": [{"nodes": {}}]}]))], &[]);
+    assert!(network.connects("x/a", "y/a", TCP, 80) && network.reaches("x/a", "192.0.2.1", UDP, 10_053));
+    assert!(!network.reaches("x/a", "192.0.2.1", TCP, 10_250));
 }
 
 #[test]
