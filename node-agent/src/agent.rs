@@ -279,7 +279,7 @@ impl Agent {
     /// of what the host has for the network.
     pub(crate) async fn open_network(&self) -> anyhow::Result<Network> {
         let flags = &self.flags;
-        let restricted = self.dataplane.0.restrict_tunnel(flags.tunnel_port, flags.tunnel_senders);
+        let restricted = routes::restrict_tunnel(&self.dataplane, flags.tunnel_port, flags.tunnel_senders);
         restricted.context("cannot keep pods from sending into the VXLAN tunnel")?;
         let switched = routes::set_encryption(flags.encrypts_pods(), &self.dataplane).await;
         switched.context("cannot apply --pod-encryption")?;
@@ -336,6 +336,7 @@ impl Agent {
             tunnel: flags.tunnel,
             is_encrypted: flags.encrypts_pods(),
             tunnel_port: flags.tunnel_port,
+            senders: flags.tunnel_senders,
             mtu: flags.mtu,
             vpn: None,
         };

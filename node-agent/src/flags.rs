@@ -171,7 +171,7 @@ pub(crate) struct Flags {
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
     pub(crate) tunnel_port: u16,
     #[arg(long)]
-    pub(crate) tunnel_senders: TunnelSenders,
+    pub(crate) tunnel_senders: Option<TunnelSenders>,
     #[arg(long, value_enum)]
     pub(crate) pod_encryption: Encryption,
     #[arg(long, value_enum)]

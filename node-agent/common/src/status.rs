@@ -59,6 +59,8 @@ pub enum Subject {
     Routes,
     /// Whether packets between pods on different nodes arrive.
     Reachability,
+    /// Who may send into the tunnel.
+    Tunnel,
     /// The mechanism that excludes the backends of unreachable nodes.
     Exclusions,
     /// The interfaces to networks outside the cluster.
@@ -105,6 +107,7 @@ impl Subject {
             Self::OtlpMetrics => "otlp metrics",
             Self::OtlpFlows => "otlp flows",
             Self::Routes => "routes",
+            Self::Tunnel => "tunnel",
             Self::Reachability => "reachability",
             Self::Exclusions => "exclusions",
             Self::Uplinks => "uplinks",

@@ -208,11 +208,10 @@ pub struct Tunnel {
 }
 
 /// Who may send to the UDP port of the tunnel, and so choose the source addresses of packets to pods.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TunnelSenders {
     /// All machines, since nodes may send from addresses that their Node objects do not list. Pods may not send to that port
     /// at the known addresses of nodes.
-    #[default]
     Any,
     /// Only the addresses of nodes ([`crate::Dataplane::sync_nodes`]). Pods may send to that port only at other pods.
     Nodes,

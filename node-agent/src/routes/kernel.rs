@@ -139,7 +139,9 @@ pub(super) async fn reconcile(
     let direct =
         plan.routes.iter().filter(|(_, hop)| is_direct(hop)).map(|(net, hop)| (*net, *hop)).collect();
     let none = Tunnel::default();
-    let found = existing_routes(&handle, &settings.cluster, &none).await.map_err(Error::Read)?;
+    let vpns = plan.own.vpn.iter().chain(&settings.vpn).filter_map(|vpn| subnet(vpn.ip, vpn.prefix));
+    let ranges: Vec<IpNet> = settings.cluster.iter().copied().chain(vpns).collect();
+    let found = existing_routes(&handle, &ranges, &none).await.map_err(Error::Read)?;
     let due = changes(&found, &direct);
     done.apply_all(&handle, due.into_iter().filter(|change| direct.contains_key(&change.net())), &none).await;
 
@@ -165,7 +167,7 @@ pub(super) async fn reconcile(
         // Before any route uses the tunnel.
         done.errors.extend(programs(through.clone()).await.err().map(Error::Programs));
     }
-    let found = existing_routes(&handle, &settings.cluster, &through).await.map_err(Error::Read)?;
+    let found = existing_routes(&handle, &ranges, &through).await.map_err(Error::Read)?;
     let is_possible = |change: &Change| match change {
         Change::Add(net, hop) | Change::Replace(net, hop) => {
             is_direct(hop) || through.addresses.iter().any(|ip| ip.is_ipv6() == net.addr().is_ipv6())
@@ -299,20 +301,30 @@ async fn interfaces(
             uplink_mtu = mtu;
         }
         let is_shared = !link.header.flags.intersects(LinkFlags::Pointopoint | LinkFlags::Noarp);
-        links.insert(link.header.index, (is_shared, mtu));
+        links.insert(
+            link.header.index,
+            (is_shared, name.is_some_and(|name| name.starts_with("tailscale")), mtu),
+        );
     }
     let mut all = handle.address().get().execute();
     let mut found = Vec::new();
     while let Some(message) = all.try_next().await? {
         let link = message.header.index;
-        if let (Some(ip), Some(&(is_shared, mtu))) = (own_address(&message), links.get(&link)) {
-            found.push(LocalAddress { link, ip, prefix: message.header.prefix_len, is_shared, mtu });
+        if let (Some(ip), Some(&(is_shared, is_tailscale, mtu))) = (own_address(&message), links.get(&link)) {
+            found.push(LocalAddress {
+                link,
+                ip,
+                prefix: message.header.prefix_len,
+                is_shared,
+                is_tailscale,
+                mtu,
+            });
         }
     }
     Ok((found, uplink_mtu))
 }
 
-/// Skep's routes to pods of this cluster, and to the node's address on a VPN, in the main table. (Agents of other clusters may share the namespace.)
+/// Skep's routes in these ranges, and to single addresses on a VPN, in the main table. (Agents of other clusters may share the namespace.)
 async fn existing_routes(
     handle: &Handle,
     cluster: &[IpNet],
@@ -475,6 +487,7 @@ mod tests {
             tunnel: TunnelMode::Auto,
             is_encrypted: false,
             tunnel_port: 4789,
+            senders: None,
             mtu: None,
             vpn: None,
         }
@@ -577,6 +590,36 @@ mod tests {
             assert_eq!((look(None).await.changed, leaks()), (2, true), "without a source in the route");
             assert_eq!(next_hops(["100.64.0.1"]).await, [some("192.0.2.254")]);
         });
+    }
+
+    #[test]
+    fn other_nodes_are_unreachable_while_their_vpn_is_down() {
+        use super::super::isolated::{handle, route};
+        for (name, own) in [("tailscale0", "100.64.0.1/32"), ("wg0", "100.64.0.1/24")] {
+            isolated(async move || {
+                interface("eth0", "192.0.2.1/24").await;
+                route("0.0.0.0/0", "192.0.2.254").await;
+                interface(name, own).await;
+                let index = nix::net::if_::if_nametoindex(name).unwrap();
+                let without_arp = rtnetlink::LinkUnspec::new_with_index(index).arp(false).build();
+                handle().link().change(without_arp).execute().await.unwrap();
+                let nodes = [
+                    node("a", "100.64.0.1", &["10.244.1.0/24"]),
+                    node("b", "100.64.0.2", &["10.244.2.0/24"]),
+                    node("c", "198.51.100.3", &["10.244.3.0/24"]),
+                ];
+                for is_first in [true, false] {
+                    let done = reconcile("a", &nodes, &settings(), None, async |_| Ok(())).await.unwrap();
+                    assert!(done.errors.is_empty() && (done.changed > 0) == is_first, "{done:?}");
+                }
+                let has_route = || UdpSocket::bind("0.0.0.0:0").unwrap().connect("100.64.0.2:9").is_ok();
+                assert!(name != "wg0" || has_route(), "the route of the VPN has precedence");
+                // No agent has to react.
+                handle().link().del(index).execute().await.unwrap();
+                assert!(!has_route(), "{name}");
+                assert_eq!(next_hops(["198.51.100.3"]).await, [some("192.0.2.254")]);
+            });
+        }
     }
 
     #[test]

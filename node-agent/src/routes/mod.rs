@@ -12,10 +12,12 @@ pub(crate) mod isolated;
 mod kernel;
 mod plan;
 mod reach;
+mod senders;
 mod tunnel;
 
 pub(crate) use plan::{Encryption, PodRanges, Settings, TunnelMode};
 pub(crate) use reach::kernel_answers;
+pub(crate) use senders::restrict_tunnel;
 pub(crate) use skep_agent_common::subnets::tunnel_address;
 
 use crate::capacity::NodeEvents;
@@ -133,6 +135,14 @@ pub(crate) async fn follow(
     let mut changes = nodes.subscribe();
     let mut monitor = Monitor::open(&WATCHED);
     let (peers, checked) = watch::channel(Peers::default());
+    if settings.senders.is_none() {
+        tasks::spawn(senders::close(
+            checked.clone(),
+            dataplane.clone(),
+            settings.tunnel_port,
+            status.clone(),
+        ));
+    }
     tasks::spawn(reach::check(checked, own.clone(), settings.tunnel_port, status.clone(), events));
     nodes.synced().await;
     let (mut reported, mut backoff, mut removed_by) = (Vec::new(), RepairBackoff::default(), None);

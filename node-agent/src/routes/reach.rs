@@ -61,7 +61,7 @@ enum ProbeResult {
 }
 
 /// The address of a pod CIDR that is used for checks.
-fn address(range: &IpNet) -> Ipv4Addr {
+pub(super) fn address(range: &IpNet) -> Ipv4Addr {
     match range.addr() {
         IpAddr::V4(ip) => ip,
         IpAddr::V6(_) => Ipv4Addr::UNSPECIFIED,
@@ -145,7 +145,7 @@ impl Checks {
                     .to_owned(),
                 Path::Vxlan => format!(
                     "the network between them, or a firewall on one of them, drops VXLAN packets; allow UDP port {tunnel_port} between \
-                     all nodes"
+                     all nodes, and give a node behind NAT its node-external-ip"
                 ),
                 Path::Wireguard => format!(
                     "there is no WireGuard handshake, or no answer through it; allow UDP port {tunnel_port} between all nodes, and check \

@@ -318,6 +318,15 @@ impl Dataplane {
         kernel_config::set_flag(maps, flags::TUNNEL_FOR_NODES, senders == TunnelSenders::Nodes)
     }
 
+    /// Whether the last call of [`Self::restrict_tunnel`], also by an earlier process, has allowed any sender.
+    ///
+    /// # Errors
+    /// When a map cannot be read.
+    pub fn is_tunnel_open(&self) -> Result<bool> {
+        let found = self.inner.lock().maps.config()?;
+        Ok(found.tunnel_port() != 0 && found.flags & flags::TUNNEL_FOR_NODES == 0)
+    }
+
     /// Sets whether the tunnel is a WireGuard interface, and uplinks drop packets from and to pods of other nodes. Remove a tunnel of the
     /// other kind first. The setting is kept over restarts.
     ///

@@ -7,6 +7,7 @@
 use crate::addresses::{parse_subnet, subnet};
 use serde_json::Value;
 use skep_base::cidr::IpNet;
+use skep_dataplane::TunnelSenders;
 use skep_wireguard::{Key, key};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -41,6 +42,8 @@ pub(crate) struct Settings {
     pub(crate) is_encrypted: bool,
     /// UDP port of the tunnel.
     pub(crate) tunnel_port: u16,
+    /// Who may send into the tunnel, if that is set.
+    pub(crate) senders: Option<TunnelSenders>,
     /// MTU of the network between nodes; default: that of the interfaces.
     pub(crate) mtu: Option<u32>,
     /// [`OwnNode::vpn`] of the last plan. It still applies while the VPN is down.
@@ -105,6 +108,8 @@ pub(crate) struct LocalAddress {
     /// Whether any host of the network can be a next hop. Not so on WireGuard and other point-to-point links,
     /// which only carry packets for configured addresses.
     pub(crate) is_shared: bool,
+    /// Whether the interface is that of Tailscale, whose routes have a table of their own.
+    pub(crate) is_tailscale: bool,
     /// MTU of the interface.
     pub(crate) mtu: u32,
 }
@@ -136,8 +141,8 @@ pub(crate) enum NextHop {
     Tunnel {
         /// The other node's IPv4 address.
         node: Ipv4Addr,
-        /// This node's address, if a VPN has it. While that is down, the kernel then drops the packets. Otherwise they would take the
-        /// default route, in plain text.
+        /// This node's address, which other nodes accept; without it, the kernel chooses one. While a VPN with this address is down, the
+        /// kernel drops the packets, which would otherwise take the default route in plain text.
         from: Option<Ipv4Addr>,
     },
     /// The WireGuard interface, which selects the node.
@@ -272,9 +277,11 @@ pub(crate) fn plan(own: &str, nodes: &[NodeView], locals: &[LocalAddress], setti
     let own_ip = own_node.and_then(NodeView::ipv4);
     let local = locals.iter().chain(&settings.vpn).find(|local| Some(local.ip) == own_ip.map(IpAddr::V4));
     out.own.vpn = local.copied().filter(|local| !local.is_shared);
-    let from = own_ip.filter(|_| out.own.vpn.is_some());
-    // While the VPN is down, the DNS queries of pods to this address must not take the default route.
-    out.routes.extend(from.and_then(|ip| subnet(ip.into(), 32)).map(|net| (net, NextHop::Unassigned)));
+    let is_checked = local.is_some() && settings.senders != Some(TunnelSenders::Any);
+    let from = own_ip.filter(|_| is_checked || out.own.vpn.is_some());
+    if let Some(vpn) = &out.own.vpn {
+        out.routes.extend(within_vpn(vpn, nodes).into_iter().map(|net| (net, NextHop::Unassigned)));
+    }
     let mut sorted: Vec<&NodeView> = nodes.iter().collect();
     sorted.sort_by_key(|node| {
         (node.name != own, node.created.is_none(), node.created.as_deref(), node.name.as_str())
@@ -316,6 +323,15 @@ pub(crate) fn plan(own: &str, nodes: &[NodeView], locals: &[LocalAddress], setti
         }
     }
     out
+}
+
+/// The destinations that must not take the default route while a VPN is down. Their unreachable routes have no effect while it is up: its
+/// own route has the same prefix, or is in a table that comes first.
+fn within_vpn(vpn: &LocalAddress, nodes: &[NodeView]) -> Vec<IpNet> {
+    // Tailscale takes its addresses from 100.64.0.0/10.
+    let is_in_tailnet = |ip: &Ipv4Addr| vpn.is_tailscale && ip.octets()[0] == 100 && ip.octets()[1] >> 6 == 1;
+    let others = nodes.iter().filter_map(NodeView::ipv4).filter(is_in_tailnet).map(IpAddr::V4);
+    others.chain([vpn.ip]).map(IpNet::from).chain(subnet(vpn.ip, vpn.prefix)).collect()
 }
 
 /// The next hop to a node's pods in `net`: the node's first address of that family if it is in a directly

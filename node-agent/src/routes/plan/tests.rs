@@ -25,6 +25,7 @@ fn here() -> Vec<LocalAddress> {
         ip: ip.parse().unwrap(),
         prefix,
         is_shared: link != 6,
+        is_tailscale: false,
         mtu: if link == 6 { 1420 } else { 9000 },
     };
     vec![
@@ -53,6 +54,7 @@ fn settings(cluster: &[&str]) -> Settings {
         tunnel: TunnelMode::Auto,
         is_encrypted: false,
         tunnel_port: 4789,
+        senders: Some(TunnelSenders::Any),
         vpn: None,
         mtu: None,
     }
@@ -90,8 +92,14 @@ fn next_hop_is_in_the_most_specific_network() {
 #[test]
 fn of_two_interfaces_in_a_network_the_one_with_the_nodes_address_is_used() {
     let nodes = [node("a", "10.0.0.1", "10.244.1.0/24"), node("b", "10.0.0.2", "10.244.2.0/24")];
-    let wifi =
-        LocalAddress { link: 7, ip: "10.0.0.50".parse().unwrap(), prefix: 24, is_shared: true, mtu: 1500 };
+    let wifi = LocalAddress {
+        link: 7,
+        ip: "10.0.0.50".parse().unwrap(),
+        prefix: 24,
+        is_shared: true,
+        is_tailscale: false,
+        mtu: 1500,
+    };
     for locals in [[here(), vec![wifi]].concat(), [vec![wifi], here()].concat()] {
         let found = plan("a", &nodes, &locals, &settings(&["10.244.0.0/16"]));
         assert_eq!(found.routes[&net("10.244.2.0/24")], through("10.0.0.2", 2));
@@ -242,8 +250,14 @@ fn tunnel_is_used_on_point_to_point_links() {
 
 #[test]
 fn tunnel_fits_a_vpn_with_a_route_for_each_node() {
-    let vpn =
-        LocalAddress { link: 7, ip: "100.64.0.1".parse().unwrap(), prefix: 32, is_shared: false, mtu: 1280 };
+    let vpn = LocalAddress {
+        link: 7,
+        ip: "100.64.0.1".parse().unwrap(),
+        prefix: 32,
+        is_shared: false,
+        is_tailscale: true,
+        mtu: 1280,
+    };
     let (locals, settings) = ([here(), vec![vpn]].concat(), settings(&["10.244.0.0/16"]));
     let nodes = [node("a", "100.64.0.1", "10.244.1.0/24"), node("b", "100.64.0.2", "10.244.2.0/24")];
     let found = plan("a", &nodes, &locals, &settings);
@@ -253,6 +267,17 @@ fn tunnel_fits_a_vpn_with_a_route_for_each_node() {
     let settings = Settings { vpn: found.own.vpn, ..settings };
     assert_eq!(plan("a", &nodes, &here(), &settings), found, "the VPN is down");
     assert_eq!(found.path_mtu(&here(), 1500, &settings), 1280);
+}
+
+#[test]
+fn tunnel_sends_from_the_address_that_other_nodes_know() {
+    let settings = Settings { senders: None, ..settings(&["10.244.0.0/16"]) };
+    // With one-to-one NAT, no interface has the address.
+    for (own, from) in [("10.0.0.1", Some([10, 0, 0, 1].into())), ("203.0.113.1", None)] {
+        let nodes = [node("a", own, "10.244.1.0/24"), node("b", "192.168.7.7", "10.244.2.0/24")];
+        let hop = plan("a", &nodes, &here(), &settings).routes[&net("10.244.2.0/24")];
+        assert_eq!(hop, NextHop::Tunnel { node: [192, 168, 7, 7].into(), from });
+    }
 }
 
 #[test]
