@@ -26,7 +26,8 @@ const RULES: &[(&str, &str, &str)] = &[
 
 /// Requests, each with the Service that answers it, or the status.
 const REQUESTS: &[(&str, &str)] = &[
-    ("shop.example.com/", "a"),
+    // It has TLS.
+    ("shop.example.com/", "308"),
     ("other.example.com/", "404"),
     // A wildcard is exactly one label.
     ("www.example.org/", "b"),
@@ -97,6 +98,7 @@ fn a_class_has_its_own_address(cluster: &TestCluster, shared: &Client, authority
     cluster.create(SECRETS, &authority.secret("wiki", "wiki")?.0)?;
     let mut wiki = ingress("wiki", &[("wiki/", "Prefix", "b")]);
     wiki["spec"]["ingressClassName"] = json!("lan");
+    wiki["metadata"]["annotations"] = json!({"gateway.skep.dev/https-redirect": "false"});
     wiki["spec"]["tls"] = json!([{"secretName": "wiki"}]);
     cluster.create(INGRESSES, &wiki)?;
     let client = Client::of(cluster, "wiki", authority)?;
@@ -126,13 +128,13 @@ fn requests_are_traced_and_counted(cluster: &TestCluster, client: &Client) -> Re
     for (url, code, text) in [
         (
             "http://empty/",
-            1,
+            3,
             "because Service default/empty has no endpoints, since no pod has the labels app=none",
         ),
         ("https://shop.example.com/cart", 0, "Ingress default/site matches by the prefix /"),
-        ("https://exact/cart", 1, "Secret default/shop has a certificate that is not for exact"),
-        ("http://exact/other", 1, "no route matches"),
-        ("http://other.example.com", 1, "no Ingress of the gateway's class has the host"),
+        ("https://exact/cart", 3, "Secret default/shop has a certificate that is not for exact"),
+        ("http://exact/other", 3, "no route matches"),
+        ("http://other.example.com", 3, "no Ingress of the gateway's class has the host"),
     ] {
         let trace = cluster.shell(&format!("kubectl skep trace {url} --address {}", client.gateway))?;
         assert!(trace.code == Some(code) && trace.stdout.contains(text), "{url}: {}", trace.stdout);
@@ -201,7 +203,8 @@ fn others_get_no_host_and_no_secret(
         client.get("own/").is_ok_and(|answer| answer == "thief") && address(cluster, "last").is_some()
     })?;
 
-    assert_eq!(client.get("shop.example.com/login")?, "a");
+    let login = client.connect(Some("shop.example.com"))?.send("GET", "shop.example.com", "/login")?;
+    assert_eq!(login.header("backend"), Some("a"));
     assert_eq!((client.get("foreign/")?.as_str(), address(cluster, "foreign")), ("404", None));
     let groups = ["system:serviceaccounts", "system:serviceaccounts:kube-system"];
     let gateway = cluster.api.impersonating("system:serviceaccount:kube-system:skep-gateway", &groups);
@@ -243,6 +246,7 @@ fn default_backend_gets_the_rest(cluster: &TestCluster, client: &Client) -> Resu
         assert_eq!(received.head[0], format!("{method} {path} HTTP/1.1"));
         assert_eq!((received.header("host"), received.header("user-agent")), (Some(host), Some("test")));
     }
-    assert_eq!(client.get("shop.example.com/")?, "a");
+    let own = client.connect(Some("shop.example.com"))?.send("GET", "shop.example.com", "/")?;
+    assert_eq!(own.header("backend"), Some("a"));
     Ok(())
 }

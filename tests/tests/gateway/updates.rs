@@ -93,6 +93,7 @@ fn site(alias: &str) -> Value {
     let mut site =
         ingress("web", &[(&format!("{HOST}/"), "Prefix", "web"), (&format!("{alias}/"), "Prefix", "web")]);
     site["spec"]["tls"] = json!([{"hosts": [HOST], "secretName": "web"}]);
+    site["metadata"]["annotations"] = json!({"gateway.skep.dev/https-redirect": "false"});
     site
 }
 

@@ -1,7 +1,8 @@
 //! The settings of an administrator: annotations of an IngressClass or a GatewayClass.
 
-use crate::inputs::{ACME, NGINX_PREFIX, OWN_PREFIX};
+use crate::inputs::{ACME, NGINX_PREFIX, OWN_PREFIX, UNRECORDED};
 use crate::json::{Fields, list};
+use crate::pod::{HSTS, HTTPS_REDIRECT, SHARED_ADDRESS, VERIFY_SERVERS};
 use crate::table::{Proxies, networks};
 use crate::{Name, Problem, pod, rate_limit};
 use http::HeaderName;
@@ -10,8 +11,6 @@ use skep_object::names::dns1123_subdomain;
 
 /// The Secret with the certificate for hosts that have none.
 pub(crate) const DEFAULT_CERTIFICATE: &str = "gateway.skep.dev/default-certificate";
-/// The value of `Strict-Transport-Security`; also an annotation of Ingresses.
-pub(crate) const HSTS: &str = "gateway.skep.dev/hsts";
 /// The hosts that `auth-url` may name whatever their addresses are, or `*`.
 pub(crate) const AUTH_SERVERS: &str = "gateway.skep.dev/auth-servers";
 /// The Secret with the CAs of the server of `auth-url`, or `System`; also an annotation of Ingresses.
@@ -23,6 +22,9 @@ pub(crate) const EXTERNAL_NAMES: &str = "gateway.skep.dev/external-names";
 const TRUSTED_PROXIES: &str = "gateway.skep.dev/trusted-proxies";
 const CLIENT_HEADER: &str = "gateway.skep.dev/client-address-header";
 const PROXY_PROTOCOL: &str = "gateway.skep.dev/proxy-protocol";
+
+/// The words in the names of classes for an inner network.
+pub const INNER: &str = "admin corp int intern internal intranet lan local priv private tailscale vpn";
 
 /// The annotations of a class.
 #[derive(Clone, Copy)]
@@ -36,16 +38,61 @@ fn secret(text: &str) -> Option<Name> {
         .then(|| Name::new(namespace, name))
 }
 
-/// Whether an IngressClass asks for its own address, correctly or not. It then never has the shared one.
-pub(crate) fn is_separate(class: &Value) -> bool {
-    class["spec"]["controller"] == pod::SEPARATE_CONTROLLER
-        || class["annotations"].get(pod::ADDRESS).is_some()
+/// Whether the name of a class has one of some words, which are separated by spaces.
+pub fn has_word(name: &str, words: &str) -> bool {
+    name.split(|c: char| !c.is_ascii_alphabetic()).any(|word| words.split(' ').any(|one| one == word))
+}
+
+/// Whether an IngressClass of the shared controller says nothing about its address, and is not Skep's own.
+pub(crate) fn is_undecided(name: &str, class: &Value) -> bool {
+    class["spec"]["controller"] == pod::CONTROLLER
+        && name != pod::CLASS
+        && [pod::ADDRESS, SHARED_ADDRESS].iter().all(|key| class["annotations"].get(key).is_none())
+}
+
+/// Whether an IngressClass is kept from the shared address: it asks for its own, correctly or not, or it lacks the consent to the shared
+/// one. `earlier` is the record of the classes that had that address in 0.4.0, and keep it unless they look internal and admit everybody.
+pub(crate) fn is_separate(name: &str, class: &Value, earlier: &str) -> bool {
+    let annotations = &class["annotations"];
+    if !is_undecided(name, class) {
+        let controller = &class["spec"]["controller"];
+        return controller == pod::SEPARATE_CONTROLLER
+            || annotations.get(pod::ADDRESS).is_some()
+            || controller == pod::CONTROLLER && annotations.text_or(SHARED_ADDRESS, "true") != "true";
+    }
+    let has_list = |kind: &&str| annotations.get(format!("{NGINX_PREFIX}{kind}-source-range")).is_some();
+    match earlier {
+        UNRECORDED => has_word(name, INNER) && !["allowlist", "whitelist"].iter().any(has_list),
+        _ => earlier.split_whitespace().all(|uid| class["uid"] != uid),
+    }
+}
+
+/// What the value of an annotation of the gateway must be, if it is not.
+pub fn wanted_value(key: &str, value: &str) -> Option<&'static str> {
+    let (is_valid, wanted) = match key {
+        TRUSTED_PROXIES => (networks(value).is_some(), "a list of addresses and CIDRs"),
+        CLIENT_HEADER => (value.parse::<HeaderName>().is_ok(), "the name of a header"),
+        PROXY_PROTOCOL | EXTERNAL_NAMES | SHARED_ADDRESS | HTTPS_REDIRECT | VERIFY_SERVERS => {
+            (matches!(value, "true" | "false"), "true or false")
+        }
+        DEFAULT_CERTIFICATE => (secret(value).is_some(), "NAMESPACE/NAME"),
+        SHARED_SECRETS => (list(value).all(|one| secret(one).is_some()), "a list of NAMESPACE/NAME"),
+        HSTS => (
+            value.trim().is_empty() || value.trim().starts_with("max-age="),
+            "like max-age=31536000; includeSubDomains",
+        ),
+        _ if rate_limit::ANNOTATIONS.iter().any(|(own, _)| *own == key) => {
+            (rate_limit::parse(value, true).is_some(), "like 10/s or 600/m burst=50")
+        }
+        _ => return None,
+    };
+    (!is_valid).then_some(wanted)
 }
 
 /// Whether an annotation of a class is a default for its Ingresses.
 fn is_default(key: &str) -> bool {
     key.starts_with(NGINX_PREFIX)
-        || [HSTS, ACME, AUTH_CA].contains(&key)
+        || [HSTS, ACME, AUTH_CA, HTTPS_REDIRECT, VERIFY_SERVERS].contains(&key)
         || rate_limit::ANNOTATIONS.iter().any(|(own, _)| *own == key)
 }
 
@@ -90,23 +137,23 @@ impl<'a> Class<'a> {
     /// The settings that have no effect. A GatewayClass has only those for proxies.
     pub(crate) fn problems(self, is_for_ingresses: bool) -> Vec<Problem> {
         let fault = |(key, value): (&str, &str)| {
-            let unless = |is_valid: bool, fault| (!is_valid).then_some(fault);
+            let is_for_proxies = [TRUSTED_PROXIES, CLIENT_HEADER, PROXY_PROTOCOL].contains(&key);
+            let others = [
+                AUTH_SERVERS,
+                DEFAULT_CERTIFICATE,
+                EXTERNAL_NAMES,
+                SHARED_ADDRESS,
+                SHARED_SECRETS,
+                pod::ADDRESS,
+            ];
             let fault = match key {
-                TRUSTED_PROXIES => unless(networks(value).is_some(), "must be a list of addresses and CIDRs"),
-                CLIENT_HEADER | PROXY_PROTOCOL if self.0.get(TRUSTED_PROXIES).is_none() => {
-                    Some("needs gateway.skep.dev/trusted-proxies")
+                _ if is_for_proxies && self.0.get(TRUSTED_PROXIES).is_none() => {
+                    format!("needs {TRUSTED_PROXIES}")
                 }
-                CLIENT_HEADER => unless(value.parse::<HeaderName>().is_ok(), "must be the name of a header"),
-                _ if key != PROXY_PROTOCOL && !is_for_ingresses => Some("is unknown on a GatewayClass"),
-                PROXY_PROTOCOL | EXTERNAL_NAMES => {
-                    unless(matches!(value, "true" | "false"), "must be true or false")
-                }
-                DEFAULT_CERTIFICATE => unless(secret(value).is_some(), "must be NAMESPACE/NAME"),
-                SHARED_SECRETS => {
-                    unless(list(value).all(|one| secret(one).is_some()), "must be a list of NAMESPACE/NAME")
-                }
-                _ => unless([AUTH_SERVERS, pod::ADDRESS].contains(&key) || is_default(key), "is unknown"),
-            }?;
+                _ if !is_for_proxies && !is_for_ingresses => "is unknown on a GatewayClass".to_owned(),
+                _ if !is_for_proxies && !others.contains(&key) && !is_default(key) => "is unknown".to_owned(),
+                _ => format!("must be {}", wanted_value(key, value)?),
+            };
             Some(Problem::new(
                 "AnnotationIgnored",
                 format!("The annotation {key} {fault}; change or remove it"),

@@ -18,6 +18,10 @@ pub(crate) const OWN_PREFIX: &str = "gateway.skep.dev/";
 pub(crate) const ACME: &str = "gateway.skep.dev/acme";
 /// The annotation of the gateway pods' Service that records the owners of hosts: `host=namespace`, separated by spaces.
 pub(crate) const OWNERS: &str = "gateway.skep.dev/host-owners";
+/// The annotation of that Service with the uids of the IngressClasses that keep the shared address from 0.4.0, separated by spaces.
+pub(crate) const EARLIER_CLASSES: &str = "gateway.skep.dev/earlier-classes";
+/// Stands for that annotation while the Service is still that of 0.4.0.
+pub(crate) const UNRECORDED: &str = "*";
 /// The prefix of the annotations of ingress-nginx.
 pub(crate) const NGINX_PREFIX: &str = "nginx.ingress.kubernetes.io/";
 /// The annotation of the IngressClass for Ingresses that name none.
@@ -33,7 +37,7 @@ fn reduce(kind: Kind, object: &Object) -> Box<str> {
     };
     match kind {
         Kind::Namespace | Kind::Service => return reduced.to_string().into(),
-        Kind::Gateway => reduced["uid"] = metadata["uid"].clone(),
+        Kind::Gateway | Kind::IngressClass => reduced["uid"] = metadata["uid"].clone(),
         Kind::Ingress => {
             reduced["hasAddress"] = (!tree["status"]["loadBalancer"].items("ingress").is_empty()).into();
         }
@@ -75,6 +79,8 @@ pub(crate) struct Inputs {
     objects: BTreeMap<Key, Box<str>>,
     /// The value of [`OWNERS`].
     pub(crate) owners: String,
+    /// The value of [`EARLIER_CLASSES`].
+    pub(crate) earlier: String,
 }
 
 impl Inputs {
@@ -84,7 +90,9 @@ impl Inputs {
         let mut has_changed = self.objects.get(key) != Some(&reduced);
         self.objects.insert(key.clone(), reduced);
         if *key == pod::service() {
-            let owners = object.value()["metadata"]["annotations"].text(OWNERS).to_owned();
+            let annotations = object.value()["metadata"]["annotations"].take();
+            let owners = annotations.text(OWNERS).to_owned();
+            annotations.text_or(EARLIER_CLASSES, UNRECORDED).clone_into(&mut self.earlier);
             has_changed |= std::mem::replace(&mut self.owners, owners) != self.owners;
         }
         has_changed
@@ -155,11 +163,12 @@ impl Dependency {
         // These are read by namespace.
         let is_listed =
             matches!(key.kind, Kind::ReferenceGrant | Kind::BackendTlsPolicy | Kind::IngressClass);
-        let (namespace, name) = match key.kind {
-            Kind::TlsOption | Kind::IngressRoute => ("", ""),
+        let [kind, _] = key.kind.in_both_groups();
+        let (namespace, name) = match kind {
+            Kind::TlsOption | Kind::IngressRoute | Kind::IngressRouteTcp => ("", ""),
             _ => (&*key.name.namespace, if is_listed { "" } else { &*key.name.name }),
         };
-        Dependency(BuildHasherDefault::<DefaultHasher>::new().hash_one((key.kind, namespace, name)))
+        Dependency(BuildHasherDefault::<DefaultHasher>::new().hash_one((kind, namespace, name)))
     }
 }
 
@@ -202,10 +211,11 @@ impl<'a> Reader<'a> {
         self.inputs.mentioning(kind, Some(namespace), &format!("{name}\""))
     }
 
-    /// The TLSOptions or IngressRoutes of all namespaces whose name and text fit.
+    /// The TLSOptions or IngressRoutes of all namespaces and both groups whose name and text fit.
     pub(crate) fn anywhere(&mut self, kind: Kind, fits: impl Fn(&Name, &str) -> bool) -> Vec<(Value, Name)> {
         self.note(&kind.key("", ""));
-        let found = self.inputs.texts(kind, None).filter(|(key, text)| fits(&key.name, text));
+        let all = kind.in_both_groups().into_iter().flat_map(|kind| self.inputs.texts(kind, None));
+        let found = all.filter(|(key, text)| fits(&key.name, text));
         found.filter_map(|(key, text)| Some((serde_json::from_str(text).ok()?, key.name.clone()))).collect()
     }
 

@@ -8,6 +8,8 @@ use std::sync::Arc;
 /// The API group of Gateway API.
 pub const GATEWAY_API: &str = "gateway.networking.k8s.io";
 const TRAEFIK: &str = "traefik.io";
+/// The group of Traefik before version 3.
+const TRAEFIK_2: &str = "traefik.containo.us";
 
 /// Namespace (empty for cluster-scoped objects) and name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -83,6 +85,12 @@ kinds! {
     TlsOption = "TLSOption", TRAEFIK, "tlsoptions";
     ServersTransport = "ServersTransport", TRAEFIK, "serverstransports";
     IngressRoute = "IngressRoute", TRAEFIK, "ingressroutes";
+    IngressRouteTcp = "IngressRouteTCP", TRAEFIK, "ingressroutetcps";
+    OldMiddleware = "Middleware", TRAEFIK_2, "middlewares";
+    OldTlsOption = "TLSOption", TRAEFIK_2, "tlsoptions";
+    OldServersTransport = "ServersTransport", TRAEFIK_2, "serverstransports";
+    OldIngressRoute = "IngressRoute", TRAEFIK_2, "ingressroutes";
+    OldIngressRouteTcp = "IngressRouteTCP", TRAEFIK_2, "ingressroutetcps";
     GatewayClass = "GatewayClass", GATEWAY_API, "gatewayclasses";
     Gateway = "Gateway", GATEWAY_API, "gateways";
     ListenerSet = "ListenerSet", GATEWAY_API, "listenersets";
@@ -101,7 +109,7 @@ impl Kind {
         Kind::ALL.iter().copied().filter(|kind| !matches!(kind, Kind::Secret | Kind::ConfigMap))
     }
 
-    /// The kind of a [`Kind::name`].
+    /// The kind of a [`Kind::name`]; of Traefik's, that of the present group.
     pub fn named(name: &str) -> Option<Kind> {
         Kind::ALL.iter().copied().find(|kind| kind.name() == name)
     }
@@ -132,7 +140,15 @@ impl Kind {
 
     /// Whether the kind is Traefik's. Its objects only affect Ingresses, and get no status.
     pub fn is_of_traefik(self) -> bool {
-        self.group() == TRAEFIK
+        matches!(self.group(), TRAEFIK | TRAEFIK_2)
+    }
+
+    /// A kind of Traefik in the present group and in the former one, which mean the same. Any other kind is there twice.
+    pub(crate) fn in_both_groups(self) -> [Kind; 2] {
+        let of = |group| {
+            Kind::ALL.iter().copied().find(|kind| (kind.name(), kind.group()) == (self.name(), group))
+        };
+        [TRAEFIK, TRAEFIK_2].map(|group| if self.is_of_traefik() { of(group).unwrap_or(self) } else { self })
     }
 
     /// The collection in all namespaces.

@@ -23,8 +23,9 @@ pub mod table;
 mod tests;
 pub mod users;
 
+pub use class::{INNER, has_word, wanted_value};
 pub use controllers::is_of_controller;
-pub use ingresses::Exposure;
+pub use ingresses::{Exposure, Implied};
 pub use key::{GATEWAY_API, Key, Kind, Name};
 pub use plan::Plan;
 pub use problem::Problem;

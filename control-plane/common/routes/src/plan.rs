@@ -1,8 +1,8 @@
 //! The plan: objects in, a table and the keys of what changed out.
 
 use crate::gateways::Gateways;
-use crate::ingresses::{Exposure, Ingresses};
-use crate::inputs::{Dependency, Inputs};
+use crate::ingresses::{Exposure, Implied, Ingresses};
+use crate::inputs::{Dependency, Inputs, UNRECORDED};
 use crate::outputs::Outputs;
 use crate::table::Table;
 use crate::{Key, Kind, Name};
@@ -32,8 +32,12 @@ impl Plan {
         if let Some(unlisted) = self.unlisted.get_mut(&kind) {
             unlisted.remove(&key);
         }
+        let earlier = self.inputs.earlier.clone();
         if self.inputs.set(&key, object) {
             self.pending.insert(key);
+        }
+        if earlier != self.inputs.earlier {
+            self.pending.extend(self.inputs.keys(Kind::IngressClass, None).cloned());
         }
     }
 
@@ -102,6 +106,16 @@ impl Plan {
     /// Those of them that are open in some way.
     pub fn exposure(&self) -> Exposure<'_> {
         self.ingresses.exposure()
+    }
+
+    /// The protections that an Ingress gets without asking, and did not get in 0.4.0.
+    pub fn implied(&self, key: &Key) -> Vec<Implied> {
+        self.ingresses.implied(key, &self.inputs)
+    }
+
+    /// Whether the gateway is on, and its controller is still that of 0.4.0.
+    pub fn awaits_upgrade(&self) -> bool {
+        self.inputs.earlier == UNRECORDED
     }
 
     /// The Secrets and ConfigMaps that gateway pods need, sorted.

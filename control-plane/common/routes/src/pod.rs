@@ -10,6 +10,17 @@ pub const CONTROLLER: &str = "skep.dev/gateway";
 pub const SEPARATE_CONTROLLER: &str = "skep.dev/separate-gateway";
 /// The annotation of such a class with an AddressPool, or with an address of one or both families.
 pub const ADDRESS: &str = "gateway.skep.dev/address";
+/// The name of the IngressClass and of the GatewayClass that the controller creates.
+pub const CLASS: &str = "skep";
+/// The annotation, `true`, by which any other IngressClass gets the shared address. It is no value of [`ADDRESS`], because gateway pods of
+/// 0.4.0 would stop serving the class.
+pub const SHARED_ADDRESS: &str = "gateway.skep.dev/shared-address";
+/// The annotation, `false`, of an Ingress or class whose hosts with TLS also answer by plain HTTP.
+pub const HTTPS_REDIRECT: &str = "gateway.skep.dev/https-redirect";
+/// The annotation, `false`, of an Ingress or class whose backends and login servers are verified only on request.
+pub const VERIFY_SERVERS: &str = "gateway.skep.dev/verify-servers";
+/// The value of `Strict-Transport-Security`, as an annotation of an Ingress or class.
+pub const HSTS: &str = "gateway.skep.dev/hsts";
 /// The namespace of the gateway's pods.
 pub const NAMESPACE: &str = well_known::GATEWAY_NAMESPACE;
 /// The name of the DaemonSet, its service account, its roles and its headless Service.

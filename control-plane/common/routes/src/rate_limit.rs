@@ -19,7 +19,7 @@ pub(crate) fn filters(input: &Value) -> Result<Vec<Filter>, String> {
     ANNOTATIONS.into_iter().filter_map(filter).collect()
 }
 
-fn parse(text: &str, is_per_client: bool) -> Option<RateLimit> {
+pub(crate) fn parse(text: &str, is_per_client: bool) -> Option<RateLimit> {
     let count = |text: &str| text.parse().ok().filter(|count| *count > 0);
     let (rate, burst) = text.split_once(" burst=").map_or((text, None), |(rate, burst)| (rate, Some(burst)));
     let (requests, unit) = rate.split_once('/')?;

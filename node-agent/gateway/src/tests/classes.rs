@@ -21,7 +21,7 @@ async fn each_address_has_only_the_sites_and_certificates_of_its_class() {
             "ingressClassName": class, "tls": [{"secretName": class}], "rules": [{"host": host}],
             "defaultBackend": {"service": {"name": "web", "port": {"number": 80}}},
         });
-        site.put(Kind::Ingress, &format!("n/{class}"), json!({}), spec);
+        site.put(Kind::Ingress, &format!("n/{class}"), json!({pod::HTTPS_REDIRECT: "false"}), spec);
         (ca, host, pod::ingress_ports(port))
     });
     let gateway = &mut site.gateway;

@@ -383,7 +383,7 @@ async fn a_gateway_shares_the_ports_of_the_ingresses() {
         json!({}),
         json!({"parentRefs": [{"name": "main"}], "hostnames": ["new.a.test", "old.a.test"], "rules": rules}),
     );
-    site.ingress("old.a.test", &[]);
+    site.ingress("old.a.test", &[(pod::HTTPS_REDIRECT, "false")]);
     let (mut plain, hosts) =
         (site.gateway.connect().await, [("old.a.test", "web"), ("new.a.test", "api"), ("none.a.test", "")]);
     let gateway = site.use_https();

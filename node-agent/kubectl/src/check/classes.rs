@@ -4,14 +4,13 @@ use super::former::Former;
 use super::{ALLOWLISTS, NGINX};
 use serde_json::{Value, json};
 use skep_object::well_known::INGRESS_CLASS;
-use skep_routes::{Exposure, Key, Problem, is_of_controller, pod};
+use skep_routes::{Exposure, INNER, Implied, Key, Problem, has_word, is_of_controller, pod};
 use std::collections::{BTreeMap, BTreeSet};
 
 const DEFAULT_CLASS: &str = "ingressclass.kubernetes.io/is-default-class";
 /// Skep's own class. Ingresses that name none have it, unless another one is the default.
-pub(super) const OWN_CLASS: &str = "skep";
-/// The words in the names of classes for an inner network, and for the internet.
-const INNER: &str = "admin corp int intern internal intranet lan local priv private tailscale vpn";
+pub(super) const OWN_CLASS: &str = pod::CLASS;
+/// The words in the names of classes for the internet.
 const OUTER: &str = "ext extern external internet pub public skep wan";
 
 pub(super) fn named_class(ingress: &Value) -> Option<&str> {
@@ -22,6 +21,7 @@ pub(super) fn named_class(ingress: &Value) -> Option<&str> {
 
 pub(super) struct Class {
     pub(super) name: String,
+    uid: Value,
     controller: String,
     annotations: Value,
     has_parameters: bool,
@@ -41,9 +41,20 @@ impl Class {
         }
     }
 
+    /// Whether it has another controller, and will need an annotation for its address.
+    pub(super) fn lacks_address(&self) -> bool {
+        !self.is_skeps()
+            && self.name != OWN_CLASS
+            && [pod::ADDRESS, pod::SHARED_ADDRESS].iter().all(|key| self.annotations.get(key).is_none())
+    }
+
     /// The IngressClass for the plan.
     pub(super) fn tree(&self) -> Value {
-        json!({"metadata": {"name": self.name, "annotations": self.annotations}, "spec": {"controller": self.new_controller()}})
+        let mut metadata = json!({"name": self.name, "uid": self.uid, "annotations": self.annotations});
+        if self.lacks_address() {
+            metadata["annotations"][pod::SHARED_ADDRESS] = "true".into();
+        }
+        json!({"metadata": metadata, "spec": {"controller": self.new_controller()}})
     }
 
     /// Whether its name or its controller has the name of a program.
@@ -57,9 +68,7 @@ impl Class {
     }
 
     fn has_word(&self, words: &str) -> bool {
-        self.name
-            .split(|c: char| !c.is_ascii_alphabetic())
-            .any(|word| words.split(' ').any(|one| one == word))
+        has_word(&self.name, words)
     }
 
     /// Whether it has an annotation of ingress-nginx.
@@ -112,6 +121,7 @@ impl Classes {
                 name.clone(),
                 Class {
                     name,
+                    uid: tree["metadata"]["uid"].as_str().unwrap_or_default().into(),
                     controller,
                     annotations: all,
                     has_parameters: tree["spec"]["parameters"].is_object(),
@@ -154,6 +164,7 @@ impl Classes {
         key: &Key,
         ingress: &Value,
         exposure: &Exposure<'_>,
+        implied: &[Implied],
         former: &Former,
     ) -> Vec<Problem> {
         let Some(class) = self.former_of(ingress) else { return Vec::new() };
@@ -161,21 +172,27 @@ impl Classes {
         let has =
             |annotation: &str| class.has(annotation) || own.get(format!("{NGINX}{annotation}")).is_some();
         let mut problems = former.lost(|program| class.may_be_of(program), own, &class.annotations);
-        let mut keys = own.as_object().into_iter().flatten().map(|(key, _)| key);
-        let is_intended = has("ssl-redirect") || keys.any(|key| key.ends_with("/router.entrypoints"));
-        if exposure.unencrypted.contains(key) && class.may_be_of("nginx") && !is_intended {
+        // Once the class is Skep's, only its name or the annotations of an Ingress tell that it was of ingress-nginx.
+        let has_hsts = implied.contains(&Implied::Hsts)
+            || ingress["spec"]["tls"].is_null()
+            || [own, &class.annotations].iter().any(|all| all.get(pod::HSTS).is_some());
+        let has_limit = implied.contains(&Implied::BodyLimit) || has("proxy-body-size") || has("canary");
+        if class.is_of("nginx") && !name.contains("nginx") && !(has_hsts && has_limit) {
             let message = format!(
-                "A host with TLS also answers by plain HTTP, where ingress-nginx redirects; annotate the class {name} with \
-                 {NGINX}ssl-redirect=true, or false if that is intended"
+                "The defaults of ingress-nginx would be lost; annotate the class {name} with {NGINX}proxy-body-size=1m and \
+                 \"{}=max-age=31536000; includeSubDomains\"",
+                pod::HSTS
             );
-            problems.push(Problem { reason: "NoRedirect", message });
+            problems.push(Problem { reason: "SettingLost", message });
         }
-        if exposure.unguarded.contains(key) && self.may_be_inner(class) {
+        let is_accepted = class.annotations[pod::SHARED_ADDRESS] == "true";
+        if exposure.unguarded.contains(key) && self.may_be_inner(class) && !is_accepted {
             let message = format!(
                 "The class {name} may be meant for an inner network, but any client of the shared address reaches this site; give the \
-                 class its own address ({}), or {NGINX}{}, which is 0.0.0.0/0,::/0 for a public class",
+                 class its own address ({}) or {NGINX}{}, or {}=true if it is public",
                 pod::ADDRESS,
-                ALLOWLISTS[0]
+                ALLOWLISTS[0],
+                pod::SHARED_ADDRESS
             );
             problems.push(Problem { reason: "SharedAddress", message });
         }

@@ -10,6 +10,13 @@ use std::collections::BTreeMap;
 /// So many objects of a kind are named.
 const MAX_NAMES: usize = 20;
 
+/// The first names of a list.
+pub(super) fn some_of(names: &[String]) -> String {
+    let (shown, rest) = names.split_at(names.len().min(MAX_NAMES));
+    let more = if rest.is_empty() { String::new() } else { format!(" and {} more", rest.len()) };
+    shown.join(", ") + &more
+}
+
 /// Whether an API version is that of another ingress controller. Most of Google's group is about other things.
 pub(super) fn has_api(version: &str) -> bool {
     skep_routes::is_of_controller(version) && !version.starts_with("networking.gke.io/")
@@ -70,12 +77,10 @@ impl Former {
     /// A sentence for each kind that is not served.
     pub(super) fn unserved(&self) -> impl Iterator<Item = String> {
         self.unserved.iter().map(|(kind, names)| {
-            let (shown, rest) = names.split_at(names.len().min(MAX_NAMES));
-            let more = if rest.is_empty() { String::new() } else { format!(" and {} more", rest.len()) };
             format!(
                 "The gateway does not serve the kind {kind}, so its routes and protections would be lost. Replace these objects by \
-                 Ingresses or annotations, and delete them: {}{more}.",
-                shown.join(", ")
+                 Ingresses or annotations, and delete them: {}.",
+                some_of(names)
             )
         })
     }

@@ -11,7 +11,7 @@ const HARMLESS: [&str; 5] = [
     // The ConfigMap of ingress-nginx.
     "*-timeout *-buffer* *-hash-*-size *access-log* *brotli* *gzip* allow-snippet-annotations annotations-risk-level \
      compute-full-forwarded-for enable-ocsp enable-opentelemetry enable-opentracing error-log-* generate-request-id jaeger-* \
-     keep-alive* load-balance log-format-* max-worker-* otel-* otlp-* proxy-body-size proxy-next-upstream* reuse-port server-tokens \
+     keep-alive* load-balance log-format-* max-worker-* otel-* otlp-* proxy-next-upstream* reuse-port server-tokens \
      ssl-session-* strict-validate-path-type upstream-keepalive-* use-http2 worker-*",
     // Its flags. The plan reports each host that lacks the default certificate.
     "--configmap --controller-class --default-ssl-certificate --election-* --enable-annotation-validation --enable-metrics \
@@ -21,8 +21,7 @@ const HARMLESS: [&str; 5] = [
     "--accesslog* --api --api.* --certificatesresolvers.* --entrypoints.*.address --entrypoints.*.http.tls --entrypoints.*.http3* \
      --entrypoints.*.transport.* --global.* --log --log.* --ping* --providers.kubernetescrd --providers.kubernetesgateway* \
      --providers.kubernetesingress --tracing* *.redirections.entrypoint.permanent *.redirections.entrypoint.priority \
-     *.redirections.entrypoint.scheme *providers.kubernetes*.allow* *providers.kubernetes*.ingressclass *.ingressendpoint.* \
-     --serverstransport.insecureskipverify",
+     *.redirections.entrypoint.scheme *providers.kubernetes*.allow* *providers.kubernetes*.ingressclass *.ingressendpoint.*",
     // The annotations of their Services.
     "*.cattle.io/* *.fluxcd.io/* *argoproj.io/* *helm.sh/* external-dns.* kubectl.kubernetes.io/* prometheus.io/* \
      metallb.*/ip-allocated-from-pool cloud.google.com/neg* */aws-load-balancer-type *-backend-protocol *-cross-zone-* *-health*",
@@ -37,13 +36,15 @@ const HARMLESS: [&str; 5] = [
 ];
 
 /// The settings that are harmless if they are false.
-const SWITCHES: &str = "*enable* *.insecure allow-* force-ssl-redirect hsts* ssl-redirect use-*";
+const SWITCHES: &str =
+    "*enable* *.insecure *.insecureskipverify allow-* force-ssl-redirect hsts-preload ssl-redirect use-*";
 
 /// How the value of an annotation must relate to that of the setting that it replaces.
 #[derive(Clone, Copy)]
 enum Match {
     Present,
     True,
+    False,
     Equal,
     /// It admits no further address.
     Within,
@@ -55,7 +56,7 @@ const ALLOWLIST: &str = "allowlist-source-range";
 const MIDDLEWARES: &str = "traefik.ingress.kubernetes.io/router.middlewares";
 
 /// Settings, and the annotation that replaces them. One without a prefix is of ingress-nginx.
-const REPLACED: [(&str, &str, Match); 14] = [
+const REPLACED: [(&str, &str, Match); 16] = [
     ("global-auth-url", "auth-url", Match::Equal),
     ("global-auth-signin", "auth-signin", Match::Equal),
     ("global-auth-response-headers", "auth-response-headers", Match::Includes),
@@ -71,6 +72,8 @@ const REPLACED: [(&str, &str, Match); 14] = [
         Match::True,
     ),
     ("ssl-redirect", "ssl-redirect", Match::True),
+    ("proxy-body-size", "proxy-body-size", Match::Equal),
+    ("--serverstransport.insecureskipverify", skep_routes::pod::VERIFY_SERVERS, Match::False),
     ("location-snippet", "configuration-snippet", Match::Equal),
     ("server-snippet", "server-snippet", Match::Equal),
     ("*.middlewares", MIDDLEWARES, Match::Includes),
@@ -85,7 +88,7 @@ const REPLACED: [(&str, &str, Match); 14] = [
 ];
 
 /// The defaults of ingress-nginx, which never applied to an Ingress that has the annotation itself.
-const DEFAULTS: &str = "*list-source-range *ssl-redirect global-auth-*";
+const DEFAULTS: &str = "*list-source-range *ssl-redirect global-auth-* proxy-body-size";
 
 fn fits(pattern: &str, name: &str) -> bool {
     let Some((start, rest)) = pattern.split_once('*') else { return pattern == name };
@@ -160,6 +163,7 @@ impl Setting {
         let is_replaced = effective(&key).is_some_and(|new| match rule {
             Match::Present => true,
             Match::True => new == "true",
+            Match::False => new == "false",
             Match::Equal => new.trim() == old,
             Match::Within => !is_optional && list(new).all(|one| prefix(one).is_some_and(was_admitted)),
             Match::Includes => list(old).all(|item| list(new).any(|one| one == item)),
@@ -167,6 +171,7 @@ impl Setting {
         let value = match rule {
             Match::Present => String::new(),
             Match::True => "=true".to_owned(),
+            Match::False => "=false".to_owned(),
             Match::Equal => " and the same value".to_owned(),
             Match::Within if is_optional => format!("={old}, and remove satisfy"),
             Match::Within | Match::Includes => format!("={old}"),

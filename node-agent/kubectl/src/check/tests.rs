@@ -74,7 +74,18 @@ fn what_the_check_does_not_understand_is_named_and_changes_the_exit_code() {
         (traefik("IngressRoute", "routes: [{services: [{name: api@internal}]}]"), 0, "1 served"),
         (traefik("IngressRoute", "routes: [{services: [{name: other}]}]"), 3, "IngressRoute"),
         (traefik("FutureKind", ""), 3, "FutureKind"),
-        (object("traefik.containo.us/v1alpha1", "TLSOption", ""), 3, "TLSOption"),
+        (object("traefik.containo.us/v1alpha1", "TLSStore", ""), 3, "TLSStore"),
+        (
+            object("traefik.containo.us/v1alpha1", "TLSOption", "new: 1")
+                .replace("name: traefik", "name: default"),
+            3,
+            "1 refused",
+        ),
+        (
+            traefik("IngressRouteTCP", "tls: {passthrough: true}, routes: [{match: 'HostSNI(`a`)'}]"),
+            3,
+            "1 refused",
+        ),
         (object("configuration.konghq.com/v1", "KongClusterPlugin", ""), 3, "KongClusterPlugin"),
         (object("networking.k8s.io/v1", "IngressClass", "parameters: {name: a}"), 3, "spec.parameters"),
         (object("extensions/v1beta1", "Ingress", ""), 1, "extensions/v1beta1"),
@@ -96,12 +107,13 @@ fn what_the_check_does_not_understand_is_named_and_changes_the_exit_code() {
 #[test]
 fn a_site_that_would_be_more_open_is_served_partly() {
     let snippet = |text: &str| format!("{NGINX}configuration-snippet={text}");
-    let cases: [(&str, &str, &[&str], &[&str]); 11] = [
-        ("internal", "external", &[], &["NoRedirect", "SharedAddress"]),
-        ("external", "internal", &[], &["NoRedirect"]),
+    let cases: [(&str, &str, &[&str], &[&str]); 12] = [
+        ("internal", "external", &[], &["SharedAddress"]),
+        ("external", "internal", &[], &[]),
         ("external", "blue", &[&format!("{NGINX}ssl-redirect=false")], &[]),
         ("internal", "internal", &[REDIRECT], &["SharedAddress"]),
-        ("internal", "external", &["gateway.skep.dev/address=lan"], &["NoRedirect"]),
+        ("internal", "external", &["gateway.skep.dev/address=lan"], &[]),
+        ("internal", "external", &["gateway.skep.dev/shared-address=true"], &[]),
         ("internal", "external", &[REDIRECT, &format!("{NGINX}allowlist-source-range=10.0.0.0/8")], &[]),
         ("nginx-lan", "nginx", &[&snippet("allow 10.0.0.1; deny all;")], &[]),
         ("nginx-lan", "nginx", &[&snippet("deny 10.0.0.1;")], &["SharedAddress"]),
@@ -118,9 +130,15 @@ fn a_site_that_would_be_more_open_is_served_partly() {
         assert_eq!(outcomes(&report)[0], if expected.is_empty() { "served" } else { "partly" });
     }
     let own = "--- {apiVersion: networking.k8s.io/v1, kind: IngressClass, metadata: {name: lan}, spec: {controller: skep.dev/gateway}}\n";
-    assert_eq!(
-        reasons(&check(&[own, &ingress("a", "lan", ""), SERVICE], &[CERTIFICATE])),
-        ["NoRedirect", "SharedAddress"]
+    assert_eq!(reasons(&check(&[own, &ingress("a", "lan", ""), SERVICE], &[CERTIFICATE])), ["NoAddress"]);
+    let former = own.replace("lan", "public").replace("skep.dev/gateway", "k8s.io/ingress-nginx");
+    let of = |annotation| check(&[&former, &ingress("a", "public", annotation), SERVICE], &[CERTIFICATE]);
+    assert_eq!(reasons(&of("")), ["SettingLost"]);
+    let marked = of(&format!("{NGINX}use-regex: 'false'"));
+    let text = table(&marked);
+    assert!(
+        code(&marked) == 0 && text.contains("proxy-body-size=0") && text.contains("shared-address=true"),
+        "{text}"
     );
 }
 
@@ -170,6 +188,15 @@ fn a_replacement_must_restrict_as_much_as_the_setting() {
         (&balancer, "", "allowlist-source-range=10.0.0.0/8", 0),
         (&nginx("block-cidrs: '10.0.0.1,10.0.0.2'"), "", "denylist-source-range=10.0.0.1", 3),
         (&nginx("force-ssl-redirect: 'true'"), "", "force-ssl-redirect=false", 3),
+        (&nginx("proxy-body-size: 50m"), "", "ssl-redirect=true", 3),
+        (&nginx("proxy-body-size: 50m"), "", "proxy-body-size=50m", 0),
+        (&nginx("hsts: 'false'"), "", "ssl-redirect=true", 3),
+        (
+            &workload("traefik:v3", "args: [--serversTransport.insecureSkipVerify=true]"),
+            "",
+            "ssl-redirect=true",
+            3,
+        ),
         (&nginx("server-snippet: deny all;"), "", "server-snippet=allow all;", 3),
     ] {
         let report = check(

@@ -1,13 +1,13 @@
 //! Pure: runs the gateway's plan as if all classes were Skep's.
 
 use super::classes::{Classes, OWN_CLASS, named_class};
-use super::former::Former;
+use super::former::{Former, some_of};
 use super::items;
 use serde_json::{Value, json};
 use skep_client::Collection;
 use skep_object::Object;
 use skep_routes::control::Cluster;
-use skep_routes::{Exposure, Key, Kind, Name, Plan, Problem};
+use skep_routes::{Exposure, Implied, Key, Kind, Name, Plan, Problem, pod};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -94,10 +94,11 @@ impl Objects {
     pub(super) fn take(&mut self, tree: Value) {
         let is_read = |kind: &Kind| {
             (kind.is_of_traefik() || matches!(kind, Kind::Ingress | Kind::IngressClass | Kind::Service))
+                && tree["kind"] == kind.name()
                 && tree["apiVersion"] == kind.collection().group_version.to_string()
         };
-        match tree["kind"].as_str().and_then(Kind::named).filter(is_read) {
-            Some(kind @ (Kind::IngressRoute | Kind::Service)) => {
+        match Kind::followed().find(is_read) {
+            Some(kind) if kind == Kind::Service || kind.name().starts_with("IngressRoute") => {
                 self.former.add(&tree);
                 self.add(kind, tree);
             }
@@ -200,7 +201,7 @@ impl Objects {
     fn verdict(&self, plan: &Plan, exposure: &Exposure<'_>, key: &Key) -> Verdict {
         let ingress = self.all.get(key).map(|object| object.value()).unwrap_or_default();
         let (mut problems, former) = (self.warnings(plan, key), self.classes.former_of(&ingress));
-        problems.extend(self.classes.losses(key, &ingress, exposure, &self.former));
+        problems.extend(self.classes.losses(key, &ingress, exposure, &plan.implied(key), &self.former));
         // ingress-nginx reads no annotations of Services.
         if former.is_some_and(|class| !class.is_of("nginx")) {
             let services: BTreeSet<Key> = backends(key, &ingress).map(|(service, _)| service).collect();
@@ -244,9 +245,25 @@ impl Objects {
 ));
             }
         }
+        notes.extend(former.values().filter(|class| class.lacks_address()).map(|class| {
+            format!(
+                "The class {} is checked at the shared address, for which it needs {}=true.",
+                class.name,
+                pod::SHARED_ADDRESS
+            )
+        }));
+        let mut implied = BTreeMap::<Implied, Vec<String>>::new();
+        for key in &shown {
+            for one in plan.implied(key).into_iter().filter(|one| *one != Implied::NoAddress) {
+                implied.entry(one).or_default().push(key.name.to_string());
+            }
+        }
+        notes.extend(implied.iter().map(|(one, names)| {
+            format!("{}: {}. {}", one.effect().trim_end_matches('.'), some_of(names), one.remedy())
+        }));
         if self.classes.checked().any(|class| !class.is_skeps()) {
             notes.push(
-                "Firewalls and network policies in front of the controller are not checked. A default certificate, HSTS and trusted \
+                "Firewalls and network policies in front of the controller are not checked. A default certificate and trusted \
                  proxies become annotations of the class: see /usr/share/skep/manual/ingresses.md in Skep's package."
                     .to_owned(),
             );

@@ -183,6 +183,7 @@ fn create_site(api: &Api, dir: &Path) -> Result<()> {
     let named = json!({"name": "web", "labels": {"kubernetes.io/service-name": "web"}});
     let mut site = ingress("site", HOST);
     site["spec"]["tls"] = json!([{"hosts": [HOST], "secretName": "web"}]);
+    site["metadata"]["annotations"] = json!({"gateway.skep.dev/https-redirect": "false"});
     for (collection, object) in [
         (
             "/apis/networking.k8s.io/v1/ingressclasses",

@@ -34,9 +34,16 @@ fn tree(pod_port: u16, is_balanced: bool) -> Value {
 fn refusal(name: &str, class: &Value) -> Option<String> {
     if class["spec"]["controller"] != pod::SEPARATE_CONTROLLER {
         let (controller, key) = (pod::SEPARATE_CONTROLLER, pod::ADDRESS);
-        return Some(format!(
-            "create it again with the controller {controller}, or remove {key} for the shared address"
-        ));
+        let shared = pod::SHARED_ADDRESS;
+        return Some(match class["annotations"].get(key) {
+            Some(_) => {
+                format!("create it again with the controller {controller}, or replace {key} by {shared}=true")
+            }
+            None => format!(
+                "annotate it with {shared}=true if any client of the shared address may reach its sites, or else create it again \
+                 with the controller {controller} and the annotation {key}"
+            ),
+        });
     }
     (!dns1035_label(&service(Some(name)).name, false).is_empty())
         .then(|| "give it a name of at most 50 characters without dots".to_owned())
@@ -60,7 +67,7 @@ fn request(class: &Value) -> Option<Value> {
 pub(super) fn problem(plan: &Plan, name: &str, cluster: &dyn Cluster) -> Option<Problem> {
     let input = plan.inputs.get(&Kind::IngressClass.key("", name))?;
     let controller = input["spec"].text("controller");
-    let remedy = if class::is_separate(&input) {
+    let remedy = if class::is_separate(name, &input, &plan.inputs.earlier) {
         // An administrator may have given the Service to another load balancer, which an update cannot undo.
         let own = service(Some(name));
         let spec = cluster.get(&SERVICES, &own).map(|one| one.value()["spec"].take()).unwrap_or_default();

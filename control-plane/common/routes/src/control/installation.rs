@@ -2,16 +2,13 @@
 
 use super::{Cluster, Objects, RBAC, entrances, pods, roles};
 use crate::gateways::gateway::port_name;
-use crate::inputs::{DEFAULT_CLASS, OWNERS};
+use crate::inputs::{DEFAULT_CLASS, EARLIER_CLASSES, OWNERS};
 use crate::json::Fields;
-use crate::{Kind, Name, Plan, pod};
+use crate::{Kind, Name, Plan, class, pod};
 use serde_json::{Value, json};
 use skep_object::well_known::GATEWAY_IMAGE;
 use skep_views::collections::{CONFIG_MAPS, DAEMON_SETS, SERVICE_ACCOUNTS, SERVICES};
 use std::collections::{BTreeMap, BTreeSet};
-
-/// The name of the IngressClass and of the GatewayClass.
-const CLASS: &str = "skep";
 
 /// The ports in the pods that the Gateways of one namespace can have.
 pub(super) const MAX_PORTS: usize = 500;
@@ -31,7 +28,7 @@ pub(super) fn objects(plan: &Plan, cluster: &dyn Cluster) -> Objects {
     }
     let gateway_class = json!({"spec": {"controllerName": pod::CONTROLLER}});
     for (kind, tree) in [(Kind::IngressClass, ingress_class), (Kind::GatewayClass, gateway_class)] {
-        let key = kind.key("", CLASS);
+        let key = kind.key("", pod::CLASS);
         if plan.inputs.get(&key).is_none() {
             objects.want(kind.collection(), kind.name(), &key.name, tree);
         }
@@ -108,11 +105,24 @@ fn pod_service(plan: &Plan, cluster: &dyn Cluster) -> Value {
         }
     }
     service["metadata"]["annotations"][OWNERS] = owners.into();
+    service["metadata"]["annotations"][EARLIER_CLASSES] = earlier_classes(plan).into();
     // An allocation that starts from an outdated record must fail.
     if let Some(version) = existing["metadata"].get("resourceVersion") {
         service["metadata"]["resourceVersion"] = version.clone();
     }
     service
+}
+
+/// The record of the classes that keep the shared address from 0.4.0. Once it is written, no class joins it.
+fn earlier_classes(plan: &Plan) -> String {
+    if !plan.awaits_upgrade() {
+        return plan.inputs.earlier.clone();
+    }
+    let mut classes = plan.inputs.all(Kind::IngressClass, None);
+    classes.retain(|(Name { name, .. }, input)| {
+        class::is_undecided(name, input) && !class::is_separate(name, input, &plan.inputs.earlier)
+    });
+    Vec::from_iter(classes.iter().map(|(_, input)| input.text("uid"))).join(" ")
 }
 
 /// The Role for the Secrets and ConfigMaps that the plan needs from a namespace.

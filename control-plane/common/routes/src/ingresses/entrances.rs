@@ -91,7 +91,7 @@ impl Entrances {
         }
         let mut groups = BTreeMap::from([(None, Vec::new())]);
         for (name, input) in &own {
-            let separate = class::is_separate(input).then(|| name.name.clone());
+            let separate = class::is_separate(&name.name, input, &inputs.earlier).then(|| name.name.clone());
             groups.entry(separate).or_default().push(Class(&input["annotations"]));
         }
         self.0.retain(|class, _| groups.contains_key(class));

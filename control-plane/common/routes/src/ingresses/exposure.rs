@@ -11,8 +11,6 @@ use std::collections::BTreeSet;
 pub struct Exposure<'a> {
     /// Those with a backend that any client of the shared address reaches.
     pub unguarded: BTreeSet<&'a Key>,
-    /// Those that serve a host with TLS by plain HTTP as well.
-    pub unencrypted: BTreeSet<&'a Key>,
 }
 
 /// Whether requests other than ACME challenges reach a backend.
@@ -33,9 +31,6 @@ impl Ingresses {
                 let key = &entry.rule.route;
                 if port.class.is_none() && !entry.rule.filters.iter().any(Filter::admits_only_known_clients) {
                     found.unguarded.insert(key);
-                }
-                if !port.is_tls && self.secured(key).any(|host| *host == *listener.name) {
-                    found.unencrypted.insert(key);
                 }
             }
         }

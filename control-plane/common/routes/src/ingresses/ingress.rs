@@ -1,8 +1,9 @@
 //! One Ingress: its hosts and their paths, regardless of other Ingresses.
 
+use super::Implied;
 use super::annotations::{self, Canary, Context, SHARE, ServiceSettings, Settings, Switches};
 use crate::class::{Class, EXTERNAL_NAMES, is_separate};
-use crate::inputs::{DEFAULT_CLASS, Dependencies, Inputs, Reader, created, is_exact};
+use crate::inputs::{DEFAULT_CLASS, Dependencies, Inputs, NGINX_PREFIX, Reader, created, is_exact};
 use crate::json::{Fields, list};
 use crate::problem::Problem;
 use crate::services::{SHARE_SERVICE, Service, no_port, service_named};
@@ -64,6 +65,8 @@ pub(crate) struct Ingress {
     /// Sorted by host.
     pub(super) sites: Box<[Site]>,
     pub(super) warnings: Vec<Problem>,
+    /// What its filters and backends have without an annotation.
+    pub(super) implied: BTreeSet<Implied>,
 }
 
 /// What a Secret of an Ingress is for.
@@ -180,7 +183,7 @@ impl Ingress {
         let Some((class_name, class)) = own_class(&input, &mut reader) else {
             return Some(Ingress { dependencies: reader.finish(), ..Ingress::default() });
         };
-        let separate = is_separate(&class).then_some(class_name.name);
+        let separate = is_separate(&class_name.name, &class, &inputs.earlier).then_some(class_name.name);
         let (class, is_for_nginx) = (Class(&class["annotations"]), annotations::is_for_nginx(&input));
         input["annotations"] = annotations::with_defaults(&input["annotations"], class);
         let (spec, mut warnings) = (&input["spec"], Vec::new());
@@ -292,6 +295,9 @@ impl Ingress {
     /// Keeps the settings that its rules do not have.
     fn keep(&mut self, key: &Key, settings: Settings) {
         self.keep_references(settings.guards.iter().chain(&settings.of_host), settings.tls.as_ref());
+        if settings.implied.contains(&Implied::Verification) {
+            self.keep_references([], Some(&BackendTls { trust: Trust::system(), ..BackendTls::unchecked() }));
+        }
         let mut paths = self.sites.iter().flat_map(|site| &site.paths).peekable();
         let is_plain =
             settings.of_host.is_empty() && settings.locations.is_empty() && !self.switches.uses_regex;
@@ -303,6 +309,7 @@ impl Ingress {
             .map(|one| (one.path, one.is_preferred, rule(one.filters)))
             .collect();
         (self.of_host, self.canary) = (Block::of(settings.of_host), settings.canary);
+        self.implied = settings.implied;
     }
 
     pub(super) fn site(&self, host: &str) -> Option<usize> {
@@ -441,12 +448,12 @@ impl Builder<'_> {
 
     /// Adds the protocol that the Ingress and its Services ask for; `is_usual` says whether the port suggests TLS.
     fn with_protocol(
-        &self,
+        &mut self,
         mut upstream: Upstream,
         services: &[Rc<ServiceSettings>],
         is_usual: bool,
     ) -> Upstream {
-        let Some(settings) = &self.settings else { return upstream };
+        let Some(settings) = &mut self.settings else { return upstream };
         upstream.is_http2 |= settings.is_http2 || services.iter().any(|one| one.is_http2);
         if settings.is_tls || services.iter().find_map(|one| one.is_tls).unwrap_or(is_usual) {
             // One that verifies comes first.
@@ -455,6 +462,20 @@ impl Builder<'_> {
                 .min_by_key(|tls| tls.trust == Trust::Anybody)
                 .cloned()
                 .unwrap_or_else(BackendTls::unchecked);
+            // Traefik verifies each backend. One outside the cluster is verified whatever the former controller was.
+            let was_of_traefik = !self.switches.was_of_nginx
+                && (self.is_for_traefik || services.iter().any(|one| one.is_tls.is_some()));
+            let is_decided = tls.trust != Trust::Anybody
+                || services.iter().any(|one| one.tls.is_some())
+                || !self.input["annotations"].text(&format!("{NGINX_PREFIX}proxy-ssl-verify")).is_empty()
+                    && settings.tls.is_some();
+            if (was_of_traefik || upstream.external.is_some())
+                && !is_decided
+                && annotations::verifies_servers(self.input)
+            {
+                tls.trust = Trust::system();
+                settings.implied.insert(Implied::Verification);
+            }
             if tls.trust != Trust::Anybody && tls.server_name.is_empty() {
                 tls.server_name = match &upstream.external {
                     Some((host, _)) => host.trim_end_matches('.').to_owned(),
@@ -510,7 +531,8 @@ impl Builder<'_> {
                 None if self.class.allows_external_names() => {
                     let upstream =
                         Upstream { external: Some((host.into(), number)), ..Upstream::of(name, "") };
-                    return Ok(self.with_protocol(upstream, services, self.is_for_traefik && number == 443));
+                    let is_usual = self.is_for_traefik && number == 443;
+                    return Ok(self.with_protocol(upstream, services, is_usual));
                 }
                 None => {
                     let message = format!(

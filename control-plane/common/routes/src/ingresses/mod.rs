@@ -9,9 +9,11 @@ mod annotations;
 pub(crate) mod entrances;
 mod exposure;
 mod host;
+mod implied;
 mod ingress;
 
 pub use exposure::Exposure;
+pub use implied::Implied;
 pub(crate) use ingress::Purpose;
 
 use crate::inputs::{Dependency, Inputs, is_exact};

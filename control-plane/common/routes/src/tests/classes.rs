@@ -3,7 +3,7 @@
 use super::World;
 use super::ingresses::ingress;
 use crate::control::{POOLS_ONLY, STATUS_MANAGER, Task, released};
-use crate::pod::{ADDRESS, CLASS_PORTS, CONTROLLER, HTTP_PORT, SEPARATE_CONTROLLER};
+use crate::pod::{ADDRESS, CLASS_PORTS, CONTROLLER, HTTP_PORT, SEPARATE_CONTROLLER, SHARED_ADDRESS};
 use crate::{Key, Kind};
 use serde_json::{Value, json};
 
@@ -17,6 +17,7 @@ impl World {
         let mut tree = ingress(host, &[path], &[]);
         tree["spec"]["ingressClassName"] = class.into();
         tree["spec"]["tls"] = json!([{"secretName": class}]);
+        tree["metadata"]["annotations"] = json!({crate::pod::HTTPS_REDIRECT: "false"});
         self.put(Kind::Ingress, name, tree)
     }
 
@@ -48,6 +49,9 @@ fn a_separate_class_changes_nothing_at_the_shared_address_however_it_is_misspell
         ("l.an", SEPARATE_CONTROLLER, ADDRESS, "inner", None),
         ("lan", "skep.dev/separate-gate", "address", "inner", None),
         ("lan", CONTROLLER, ADDRESS, "inner", None),
+        ("nginx", CONTROLLER, "gateway.skep.dev/adress", "inner", None),
+        ("nginx", CONTROLLER, SHARED_ADDRESS, "false", None),
+        ("nginx-internal", CONTROLLER, "team", "a", None),
     ] {
         let (mut world, case) = (World::new(), format!("{name} {controller} {key}={value}"));
         world.site_of("skep", "a/public", "both.test", ("/", "web"));
@@ -81,7 +85,7 @@ fn a_separate_class_changes_nothing_at_the_shared_address_however_it_is_misspell
 #[test]
 fn sites_follow_their_class_and_ports_belong_to_one_service() {
     let mut world = World::new();
-    world.class("lan", CONTROLLER, json!({}));
+    world.class("lan", CONTROLLER, json!({SHARED_ADDRESS: "true"}));
     world.site_of("lan", "a/site", "site", ("/", "web"));
     assert_eq!(world.answer(HTTP_PORT, "site", "/"), "a/web");
     let class = world.class("lan", SEPARATE_CONTROLLER, json!({ADDRESS: "inner"}));
@@ -147,4 +151,31 @@ fn an_object_that_is_not_served_loses_only_what_skep_has_written() {
     let key = world.put(Kind::HttpRoute, "a/site", json!({"status": {"parents": parents}}));
     let rest = json!({"parents": [parents[1]]});
     assert_eq!([&world.status(&key), &released(&world.objects[&key]).unwrap()["status"]], [&rest; 2]);
+}
+
+#[test]
+fn only_public_classes_of_an_upgraded_cluster_keep_the_shared_address_unasked() {
+    let mut world = World::new();
+    let list = json!({"nginx.ingress.kubernetes.io/allowlist-source-range": "10.0.0.0/8"});
+    for (class, annotations) in [("nginx", json!({})), ("nginx-internal", json!({})), ("lan", list)] {
+        world.class(class, CONTROLLER, annotations);
+    }
+    let classes = ["skep", "nginx", "nginx-internal", "lan", "later"];
+    for class in classes {
+        world.site_of(class, &format!("a/{class}"), class, ("/", "web"));
+    }
+    let served = |world: &World| classes.map(|host| world.answer(HTTP_PORT, host, "/") != "404");
+    assert_eq!(served(&world), [true, false, false, false, false]);
+
+    // The Service of the gateway pods, as 0.4.0 leaves it.
+    world.put(Kind::Service, "kube-system/skep-gateway", json!({}));
+    assert_eq!((served(&world), world.plan.awaits_upgrade()), ([true, true, false, true, false], true));
+    world.record();
+    let later = world.class("later", CONTROLLER, json!({}));
+    world.record();
+    for _ in 0..2 {
+        assert_eq!((served(&world), world.plan.awaits_upgrade()), ([true, true, false, true, false], false));
+        assert_eq!(world.reasons(&later), ["NoAddress"]);
+        world.restart();
+    }
 }

@@ -1,6 +1,7 @@
 //! Objects in; the table, statuses and wanted objects out.
 
 mod classes;
+mod defaults;
 mod gateways;
 mod growth;
 mod guards;

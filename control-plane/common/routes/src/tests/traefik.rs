@@ -135,11 +135,14 @@ fn a_tls_option_is_fulfilled_or_reported_and_closes_the_host_if_it_may_protect()
         (json!({"clientAuth": {"caFiles": ["ca"]}}), "503", Some("Refused")),
         (json!({"new": 1}), "503", Some("Refused")),
     ] {
-        for (name, router) in [("b/default", GUARD), ("b/own", ("tls.options", "b-own@kubernetescrd"))] {
+        let options = [("b/default", GUARD), ("b/own", ("tls.options", "b-own@kubernetescrd"))];
+        for (kind, (name, router)) in
+            [Kind::TlsOption, Kind::OldTlsOption].into_iter().flat_map(|kind| options.map(|one| (kind, one)))
+        {
             let mut world = world();
             let key = put(&mut world, "web", ("/", "Prefix"), &[router]);
             let of_skep = put(&mut world, "api", ("/api", "Prefix"), &[]);
-            world.put(Kind::TlsOption, name, json!({"spec": spec}));
+            world.put(kind, name, json!({"spec": spec}));
             assert_eq!(world.answer(HTTPS_PORT, "one", "/api"), answer, "{name} {spec}");
             assert_eq!(
                 (world.reasons(&key), world.reasons(&of_skep)),
@@ -181,4 +184,41 @@ fn an_ingress_gets_no_request_that_an_ingress_route_has_guarded() {
         world.plan.update();
         assert_eq!(world.answer(HTTP_PORT, "one", "/admin"), "a/web");
     }
+}
+
+#[test]
+fn routes_of_both_groups_close_the_hosts_that_they_guard() {
+    let route = |rule: &str, port: u16, links: Value, tls: Value| {
+        let services = json!([{"name": "web", "port": port}]);
+        json!({"spec": {"tls": tls, "routes": [{"match": rule, "services": services, "middlewares": links}]}})
+    };
+    let (links, none) = (|| json!([{"name": "office"}]), || Value::Null);
+    let (http, tcp) = (Kind::IngressRoute, Kind::IngressRouteTcp);
+    for (kind, tree, reason) in [
+        (http, route("Host(`one`)", 80, links(), none()), Some("Refused")),
+        (tcp, route("HostSNI(`one`)", 443, none(), json!({"passthrough": true})), Some("Refused")),
+        (tcp, route("HostSNI(`one`)", 443, none(), json!({"options": {"name": "mutual"}})), Some("Refused")),
+        (tcp, route("HostSNI(`*`)", 80, links(), none()), Some("Refused")),
+        (tcp, route("HostSNI(`one`)", 443, none(), json!({})), Some("RouteIgnored")),
+        (tcp, route("HostSNI(`*`)", 22, links(), none()), None),
+        (tcp, route("HostSNI(`two`)", 80, links(), none()), None),
+    ] {
+        for kind in kind.in_both_groups() {
+            let mut world = world();
+            let key = put(&mut world, "web", ("/", "Prefix"), &[GUARD]);
+            world.put(kind, "a/route", tree.clone());
+            assert_eq!(world.reasons(&key), Vec::from_iter(reason), "{kind:?} {tree}");
+            assert_eq!(world.answer(HTTPS_PORT, "one", "/") == "503", reason == Some("Refused"));
+        }
+    }
+}
+
+#[test]
+fn a_middleware_of_the_former_group_applies_until_the_present_group_has_one() {
+    let mut world = World::new();
+    put(&mut world, "web", ("/", "Prefix"), &[GUARD]);
+    world.put(Kind::OldMiddleware, "a/login", json!({"spec": {"redirectScheme": {"scheme": "https"}}}));
+    assert_eq!(world.answer(HTTP_PORT, "one", "/"), "308");
+    world.put(Kind::Middleware, "a/login", json!({"spec": {"compress": {}}}));
+    assert_eq!(world.answer(HTTP_PORT, "one", "/"), "a/web");
 }

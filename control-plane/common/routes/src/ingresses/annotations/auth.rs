@@ -1,7 +1,7 @@
 //! The annotations by which clients are authenticated: by passwords, by another server, or by certificates.
 
 use super::snippet::Snippets;
-use super::{Annotations, Context, invalid, plain, tls, url};
+use super::{Annotations, Context, Implied, invalid, plain, tls, url};
 use crate::Name;
 use crate::class::{AUTH_SERVERS, SHARED_SECRETS};
 use crate::inputs::{NGINX_PREFIX, is_exact};
@@ -13,6 +13,7 @@ use crate::table::{
 };
 use http::{HeaderName, Method, Uri};
 use serde_json::Value;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// The paths at which Authelia, authentik, oauth2-proxy, Tinyauth and Vouch give their verdicts. A GET request there changes nothing, so
@@ -88,6 +89,7 @@ impl Annotations<'_> {
         &mut self,
         context: &mut Context<'_, '_>,
         snippets: &mut Snippets,
+        implied: &mut BTreeSet<Implied>,
     ) -> Result<Option<Filter>, String> {
         let Some(text) = self.take("auth-url") else { return Ok(None) };
         let mut snippet = self.snippet("auth-snippet", snippets)?;
@@ -116,7 +118,7 @@ impl Annotations<'_> {
             .map_err(|fault| format!("{NGINX_PREFIX}auth-url {fault}"))?
             .filter(|_| !is_at_own_host);
         Ok(Some(Filter::ExternalAuth(Arc::new(ExternalAuth {
-            tls: tls::of_auth_url(server.scheme_str() == Some("https"), context)?,
+            tls: tls::of_auth_url(server.scheme_str() == Some("https"), service.is_some(), context, implied)?,
             server,
             is_at_own_host,
             service,

@@ -31,6 +31,8 @@ pub(super) struct Foreign {
     pub(super) router: Router,
     /// Whether the Ingress is served by HTTPS, and HTTP is redirected.
     pub(super) is_secure: bool,
+    /// Whether an annotation asks for plain HTTP.
+    pub(super) allows_plain: bool,
     /// Whether the backend speaks TLS.
     pub(super) has_tls_backend: bool,
     pub(super) filters: Vec<Filter>,
@@ -46,11 +48,14 @@ impl Foreign {
             match (key.split_once('/').unwrap_or_default().1, &*value.to_ascii_lowercase()) {
                 ("ssl-redirect" | "force-ssl-redirect" | "redirect-to-https" | "router.tls", "true")
                 | ("ingress.allow-http", "false") => foreign.is_secure = true,
-                ("ssl-redirect" | "force-ssl-redirect" | "redirect-to-https" | "router.tls", "false") => {}
+                ("ssl-redirect" | "redirect-to-https" | "router.tls", "false")
+                | ("ingress.allow-http", "true") => foreign.allows_plain = true,
+                ("force-ssl-redirect", "false") => {}
                 ("router.entrypoints", points)
                     if list(points).all(|one| is_secure(one) || matches!(one, "web" | "http")) =>
                 {
                     foreign.is_secure |= list(points).all(is_secure);
+                    foreign.allows_plain |= !list(points).all(is_secure);
                     foreign.router.is_plain_only = !list(points).any(is_secure);
                 }
                 ("router.pathmatcher", "pathprefix") => {}
@@ -139,7 +144,9 @@ pub(super) fn referenced(
             .collect(),
         None => namespace.map(|namespace| Name::new(namespace, reference)).into_iter().collect(),
     };
-    let found = names.into_iter().filter_map(|name| Some((context.reader.get(kind, &name)?, name)));
+    let mut get =
+        |name: &Name| kind.in_both_groups().into_iter().find_map(|kind| context.reader.get(kind, name));
+    let found = names.into_iter().filter_map(|name| Some((get(&name)?, name)));
     let found = found.min_by_key(|(input, _)| crate::inputs::created(input));
-    found.ok_or(format!("{reference} is no {} of traefik.io in this cluster", kind.name()))
+    found.ok_or(format!("{reference} is no {} of Traefik in this cluster", kind.name()))
 }

@@ -13,10 +13,12 @@ mod unknown;
 pub(super) use service::ServiceSettings;
 pub(super) use snippet::Location as SnippetLocation;
 
-use crate::class::{AUTH_CA, Class, HSTS};
+use super::Implied;
+use crate::class::{AUTH_CA, Class};
 use crate::controllers::is_of_controller;
 use crate::inputs::{ACME, NGINX_PREFIX, OWN_PREFIX, Reader, is_acme};
 use crate::json::{Fields, list};
+use crate::pod::{CLASS, HSTS, HTTPS_REDIRECT, VERIFY_SERVERS};
 use crate::problem::Problem;
 use crate::services::TRAEFIK_PREFIX;
 use crate::table::{
@@ -47,6 +49,10 @@ const MAX_CAPTURES: usize = 9;
 
 /// Maximum number of further names of a host.
 const MAX_ALIASES: usize = 32;
+
+/// The defaults of ingress-nginx for `Strict-Transport-Security` and `proxy-body-size`.
+const NGINX_HSTS: &str = "max-age=31536000; includeSubDomains";
+const NGINX_BODY_SIZE: u64 = 1 << 20;
 
 /// The annotations that apply to all Ingresses of a host.
 const OF_HOST: [&str; 2] = ["auth-tls-secret", "server-snippet"];
@@ -91,6 +97,8 @@ pub(super) struct Settings {
     pub(super) is_redirect: bool,
     pub(super) app_root: Option<Filter>,
     pub(super) canary: Option<Box<Canary>>,
+    /// What it has without an annotation.
+    pub(super) implied: BTreeSet<Implied>,
 }
 
 /// Annotations that hold even if the Ingress is refused, since they decide which requests are its own.
@@ -99,6 +107,10 @@ pub(super) struct Switches {
     pub(super) uses_regex: bool,
     /// Whether HTTP is redirected to HTTPS; none if that depends on TLS for the host.
     pub(super) redirects: Option<bool>,
+    /// Whether no annotation or class asks for that redirect.
+    pub(super) implies_redirect: bool,
+    /// Whether ingress-nginx served it, so that it has the defaults of that controller.
+    pub(super) was_of_nginx: bool,
     pub(super) redirects_www: bool,
     pub(super) is_passthrough: bool,
     pub(super) is_canary: bool,
@@ -158,6 +170,11 @@ pub(super) fn is_for_traefik(input: &Value) -> bool {
     is_for(input, "traefik", |key, _| key.starts_with(TRAEFIK_PREFIX))
 }
 
+/// Whether servers are verified without being asked for.
+pub(super) fn verifies_servers(input: &Value) -> bool {
+    input["annotations"][VERIFY_SERVERS] != "false"
+}
+
 /// Reads the annotations of an Ingress, and adds warnings about the ignored ones. Without settings, the Ingress is refused.
 pub(super) fn read(
     context: &mut Context<'_, '_>,
@@ -171,7 +188,8 @@ pub(super) fn read(
     let all = all.filter(|(key, value)| !value.is_empty() || key.ends_with("list-source-range"));
     let (mut nginx, mut others, mut ignored) = (Annotations(BTreeMap::new()), BTreeMap::new(), Vec::new());
     for (key, value) in all {
-        let is_own = key == ACME && matches!(value, "true" | "false")
+        let is_own = [ACME, HTTPS_REDIRECT, VERIFY_SERVERS].contains(&key)
+            && matches!(value, "true" | "false")
             || [SHARE, HSTS, AUTH_CA].contains(&key)
             || rate_limit::ANNOTATIONS.iter().any(|(own, _)| *own == key);
         match key.strip_prefix(NGINX_PREFIX) {
@@ -288,11 +306,10 @@ fn rewrite(target: &str) -> Option<Filter> {
 }
 
 /// The filter for the header `Strict-Transport-Security`.
-fn hsts(input: &Value) -> Result<Option<Filter>, String> {
-    let Some(text) = input["annotations"][HSTS].as_str().map(str::trim).filter(|text| !text.is_empty())
-    else {
+fn hsts(text: &str) -> Result<Option<Filter>, String> {
+    if text.is_empty() {
         return Ok(None);
-    };
+    }
     if !text.starts_with("max-age=") || text.len() > MAX_COPIED || plain(text).is_none() {
         return Err(format!("{HSTS} is {text:?}; write it like \"max-age=31536000; includeSubDomains\""));
     }
@@ -365,12 +382,19 @@ impl<'a> Annotations<'a> {
         let mut paths = spec.items("rules").iter().flat_map(|rule| rule["http"].items("paths"));
         let rewrites =
             self.0.get("rewrite-target").is_some_and(|target| paths.any(|one| one["path"] != *target));
-        // The Ingress API has no redirect to HTTPS, but an Ingress that was written for ingress-nginx expects one.
-        let redirects = self.switch("ssl-redirect").unwrap_or(is_for_nginx || is_acme);
+        let own = input["annotations"].text(HTTPS_REDIRECT).parse::<bool>().ok();
+        let asked = self.switch("ssl-redirect").or(own).or((is_for_nginx || is_acme).then_some(true));
+        let redirects = asked.unwrap_or(!foreign.allows_plain);
+        // Skep's own class borrows the annotations of ingress-nginx, and charts often have those of several controllers.
+        let class = class_name(input);
+        let was_of_nginx =
+            class.contains("nginx") || is_for_nginx && class != CLASS && !is_for_traefik(input);
         let is_forced = self.switch("force-ssl-redirect") == Some(true) || is_secure;
         Switches {
             uses_regex: self.switch("use-regex") == Some(true) || rewrites || router.has_patterns,
             redirects: (is_forced || !redirects).then_some(is_forced),
+            implies_redirect: asked.is_none() && redirects && !is_forced,
+            was_of_nginx,
             redirects_www: self.switch("from-to-www-redirect") == Some(true),
             is_passthrough: self.switch("ssl-passthrough") == Some(true),
             is_canary: self.switch("canary") == Some(true),
@@ -386,10 +410,14 @@ impl<'a> Annotations<'a> {
         &mut self,
         context: &mut Context<'_, '_>,
         snippets: &mut Snippets,
+        implied: &mut BTreeSet<Implied>,
     ) -> Result<Vec<Filter>, String> {
         let (mut sources, limits, cors) = (self.sources()?, self.rate_limits()?, self.cors()?);
-        let mut logins: Vec<Filter> =
-            self.basic_auth(context)?.into_iter().chain(self.external_auth(context, snippets)?).collect();
+        let mut logins: Vec<Filter> = self
+            .basic_auth(context)?
+            .into_iter()
+            .chain(self.external_auth(context, snippets, implied)?)
+            .collect();
         if logins.len() <= 1
             && self.tuning("satisfy", |text| (text == "any").then_some(())).is_some()
             && !logins.is_empty()
@@ -431,9 +459,17 @@ impl<'a> Annotations<'a> {
         let mut server = self.snippet("server-snippet", snippets)?;
         let mut own = self.snippet("configuration-snippet", snippets)?;
         let of_host = self.client_certificate(context)?.into_iter().chain(server.take_filters()).collect();
-        let early =
-            hsts(context.input)?.into_iter().chain(own.take_guards()).chain(foreign.filters).collect();
-        let guards = Block::of(early).into_iter().chain(self.guards(context, snippets)?).collect();
+        // A canary has the settings of its main Ingress.
+        let (input, has_defaults) = (context.input, switches.was_of_nginx && !switches.is_canary);
+        let has_tls = switches.is_acme || !input["spec"].items("tls").is_empty();
+        let mut implied = BTreeSet::new();
+        let strict = input["annotations"][HSTS].as_str().or_else(|| {
+            (has_defaults && has_tls).then_some(NGINX_HSTS).inspect(|_| _ = implied.insert(Implied::Hsts))
+        });
+        let strict = hsts(strict.unwrap_or_default().trim())?;
+        let early = strict.into_iter().chain(own.take_guards()).chain(foreign.filters).collect();
+        let guards = self.guards(context, snippets, &mut implied)?;
+        let guards = Block::of(early).into_iter().chain(guards).collect();
         let hash = self.tuning("upstream-hash-by", |text| {
             snippets.variables.read(text).ok().filter(|_| text.len() <= MAX_COPIED)
         });
@@ -443,7 +479,9 @@ impl<'a> Annotations<'a> {
             let names: Vec<String> = list(text).take(MAX_ALIASES + 1).map(str::to_owned).collect();
             (names.len() <= MAX_ALIASES && names.iter().all(|name| is_host(name))).then_some(names)
         });
-        let limit = self.tuning("proxy-body-size", size).filter(|bytes| *bytes > 0);
+        let limit = self.tuning("proxy-body-size", size).or_else(|| {
+            has_defaults.then_some(NGINX_BODY_SIZE).inspect(|_| _ = implied.insert(Implied::BodyLimit))
+        });
         let host = self.parsed("upstream-vhost", "a host name", plain)?;
         let prefix = self.tuning("x-forwarded-prefix", plain).map(|prefix| {
             let set = vec![(HeaderName::from_static("x-forwarded-prefix"), prefix)];
@@ -458,7 +496,7 @@ impl<'a> Annotations<'a> {
             _ => Some(if is_for_nginx { Collection::Required } else { Collection::Preferred }),
         };
         let filters = [
-            limit.map(Filter::BodyLimit),
+            limit.filter(|bytes| *bytes > 0).map(Filter::BodyLimit),
             collection.map(Filter::CollectBody),
             host.map(Filter::RewriteHost),
             prefix,
@@ -502,6 +540,7 @@ impl<'a> Annotations<'a> {
             is_redirect,
             app_root: app_root.map(|path| fixed(StatusCode::FOUND, path)),
             canary: self.canary()?,
+            implied,
         })
     }
 

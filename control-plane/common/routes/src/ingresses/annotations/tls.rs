@@ -1,12 +1,13 @@
 //! TLS to backends and login servers: who may have issued their certificates, and which certificate the gateway presents.
 
-use super::{Annotations, Context, invalid};
+use super::{Annotations, Context, Implied, invalid, verifies_servers};
 use crate::Name;
 use crate::class::{AUTH_CA, SHARED_SECRETS};
 use crate::json::Fields;
 use crate::table::{BackendTls, Trust};
 use serde_json::Value;
 use skep_object::names::dns1123_subdomain;
+use std::collections::BTreeSet;
 
 /// The Secrets with CAs that one ServersTransport may name.
 const MAX_AUTHORITIES: usize = 8;
@@ -45,9 +46,18 @@ impl Annotations<'_> {
     }
 }
 
-/// TLS to the server of `auth-url`, which ingress-nginx never verifies.
-pub(super) fn of_auth_url(is_https: bool, context: &Context<'_, '_>) -> Result<BackendTls, String> {
+/// TLS to the server of `auth-url`, which is verified unless it is a Service. ingress-nginx verifies none.
+pub(super) fn of_auth_url(
+    is_https: bool,
+    is_service: bool,
+    context: &Context<'_, '_>,
+    implied: &mut BTreeSet<Implied>,
+) -> Result<BackendTls, String> {
     let trust = match context.input["annotations"].text(AUTH_CA).trim() {
+        "" if is_https && !is_service && verifies_servers(context.input) => {
+            implied.insert(Implied::Verification);
+            Trust::system()
+        }
         "" => Trust::Anybody,
         _ if !is_https => return Err(format!("{AUTH_CA} needs an auth-url with HTTPS; change the URL")),
         "System" => Trust::system(),

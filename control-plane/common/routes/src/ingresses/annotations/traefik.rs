@@ -1,4 +1,5 @@
-//! Traefik's objects that protect an Ingress without being named in it: TLSOptions and IngressRoutes. Errors are phrases for an event.
+//! Traefik's objects that protect an Ingress without being named in it: TLSOptions, IngressRoutes and IngressRouteTCPs.
+//! Errors are phrases for an event.
 
 use super::foreign::{MIDDLEWARES, referenced};
 use super::tls::other_fields;
@@ -98,8 +99,14 @@ pub(super) fn check_ingress_routes(
     let rules = input["spec"].items("rules");
     let paths = rules.iter().flat_map(|rule| rule["http"].items("paths"));
     let backends = paths.map(|path| &path["backend"]).chain(input["spec"].get("defaultBackend"));
-    let services: BTreeSet<&str> =
-        backends.filter_map(|backend| backend["service"]["name"].as_str()).collect();
+    let backends: Vec<&Value> = backends.filter_map(|backend| backend.get("service")).collect();
+    let services: BTreeSet<&str> = backends.iter().map(|service| service.text("name")).collect();
+    // A Service often has a further port for another protocol, such as SSH.
+    let has_port = |service: &Value| {
+        let mut ports =
+            backends.iter().filter(|one| one["name"] == service["name"]).map(|one| &one["port"]["number"]);
+        ports.any(|port| !port.is_u64() || !service["port"].is_u64() || *port == service["port"])
+    };
     // A wildcard becomes a suffix that begins with a dot.
     let mut hosts: BTreeSet<&str> =
         rules.iter().map(|rule| rule.text("host").trim_start_matches('*')).collect();
@@ -113,25 +120,39 @@ pub(super) fn check_ingress_routes(
         name.namespace == own.namespace && text.split('"').any(|word| services.contains(word))
             || names_host(text)
     };
-    for (other, name) in context.reader.anywhere(Kind::IngressRoute, may_overlap) {
-        for route in other["spec"].items("routes") {
+    let kinds = [Kind::IngressRoute, Kind::IngressRouteTcp];
+    let found =
+        kinds.map(|kind| context.reader.anywhere(kind, may_overlap).into_iter().map(move |one| (kind, one)));
+    for (kind, (other, name)) in found.into_iter().flatten() {
+        let (is_tcp, kind, spec) = (kind == Kind::IngressRouteTcp, kind.name(), &other["spec"]);
+        for route in spec.items("routes") {
             let rule = route.text("match");
-            let has_service = name.namespace == own.namespace
-                && route.items("services").iter().any(|service| services.contains(service.text("name")));
-            let lacks_host = has_any_host || !rule.contains("Host(") || rule.contains('*');
+            let is_own = |one: &Value| services.contains(one.text("name")) && (!is_tcp || has_port(one));
+            let has_service = name.namespace == own.namespace && route.items("services").iter().any(is_own);
+            let lacks_host = has_any_host
+                || !rule.contains(if is_tcp { "HostSNI(" } else { "Host(" })
+                || rule.contains('*');
             let overlaps = names_host(rule) || has_service && lacks_host;
-            if overlaps && has_further_check(&name, &other["spec"], route, context) {
+            if overlaps
+                && (is_tcp && checks_connections(spec, route)
+                    || has_further_check(&name, spec, route, context))
+            {
                 return Err(format!(
-                    "the IngressRoute {name} may restrict access to {rule}, and is not supported; replace it by an Ingress, and delete it"
+                    "the {kind} {name} may restrict access to {rule}, and is not supported; replace it by an Ingress, and delete it"
                 ));
             }
             warnings.extend(overlaps.then(|| {
-                let message = format!("The IngressRoute {name} is not served, so this Ingress may get its requests; replace it by an Ingress");
+                let message = format!("The {kind} {name} is not served, so this Ingress may get its requests; replace it by an Ingress");
                 Problem::new("RouteIgnored", message)
             }));
         }
     }
     Ok(())
+}
+
+/// Whether a route of an IngressRouteTCP may keep clients out by a MiddlewareTCP, or leaves their certificates to the backend.
+fn checks_connections(spec: &Value, route: &Value) -> bool {
+    spec["tls"]["passthrough"] == true || !route.items("middlewares").is_empty()
 }
 
 /// Whether a route of an IngressRoute may keep clients out by a Middleware or a TLSOption that the Ingress does not name.

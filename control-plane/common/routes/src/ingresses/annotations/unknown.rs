@@ -44,7 +44,6 @@ pub(super) fn loss(key: &str, value: &str) -> Loss {
         | ("proxy-ssl-verify", "off" | "false")
         | ("load-balance", "round_robin")
         | ("enable-access-log" | "service.passhostheader", "true")
-        | ("ingress.allow-http", "true")
         | ("scheme", "internet-facing") => Loss::Nothing,
         ("scheme", _) if prefix.starts_with("alb.") => Loss::Protection,
         // Entry points are how Traefik keeps a site within a network.
