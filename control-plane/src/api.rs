@@ -100,6 +100,7 @@ pub(crate) async fn api_server(
 
     let cel = Arc::new(skep_cel::Rules);
     let built_in = BuiltIn::new(caches.clone(), rbac.clone()).with_settings(flags.admission.settings()?);
+    let built_in = built_in.for_tests(flags.is_for_tests);
     let built_in = Arc::new(built_in.allocating_pod_ranges(flags.controllers.allocates_pod_ranges()));
     let admission =
         AdmissionWebhooks::new(built_in, caches.clone(), rbac.clone(), cel.clone(), dialer.clone())

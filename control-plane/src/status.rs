@@ -15,7 +15,8 @@ use std::sync::Arc;
 
 pub(crate) const PATH: &str = "/skep/v1/status";
 
-/// Answers with summaries of `snapshots` and of `manifests`, which is null if there are none, and with a list of `problems`.
+/// Answers with summaries of `snapshots` and of `manifests`, which is null if there are none, and with lists of `problems` and of
+/// `mistakes` in objects.
 pub(crate) struct StatusHandler {
     pub(crate) caches: Arc<Caches>,
     pub(crate) snapshots: Option<Snapshots>,
@@ -51,10 +52,13 @@ impl Handler for StatusHandler {
             .snapshots
             .as_ref()
             .map_or("none, since snapshot-interval is 0".to_owned(), Snapshots::summary);
-        let body = json!({"snapshots": snapshots, "manifests": manifests, "problems": problems}).to_string();
+        let caches = self.caches.clone();
+        let mistakes = tokio::task::spawn_blocking(move || skep_admission::stored_mistakes(&caches));
+        let mistakes = mistakes.await.map_err(Status::internal)?;
+        let body = json!({"snapshots": snapshots, "manifests": manifests, "problems": problems, "mistakes": mistakes});
         Response::builder()
             .header(CONTENT_TYPE, "application/json")
-            .body(full(body))
+            .body(full(body.to_string()))
             .map_err(Status::internal)
     }
 }

@@ -15,6 +15,7 @@ mod external_ips;
 mod image_pulls;
 mod limits;
 mod load_balancers;
+mod mistakes;
 mod namespace;
 mod node;
 mod noderestriction;
@@ -37,6 +38,7 @@ mod webhooks;
 
 pub use chain::AdmissionWebhooks;
 pub use configuration::Configuration;
+pub use mistakes::{mistaken_keys, stored_mistakes};
 pub use settings::{Plugin, Settings};
 
 use event_rate::EventRate;
@@ -60,6 +62,7 @@ pub struct BuiltIn {
     pod_security: podsecurity::Metrics,
     lifetimes: certificates::Lifetimes,
     allocates_pod_ranges: bool,
+    is_for_tests: bool,
 }
 
 /// Attempts to find a namespace's `default` service account, and the pause between them: a pod may be created before it.
@@ -83,6 +86,7 @@ impl BuiltIn {
             pod_security,
             lifetimes,
             allocates_pod_ranges: true,
+            is_for_tests: false,
         }
     }
 
@@ -96,6 +100,12 @@ impl BuiltIn {
     #[must_use]
     pub fn allocating_pod_ranges(self, allocates_pod_ranges: bool) -> Self {
         BuiltIn { allocates_pod_ranges, ..self }
+    }
+
+    /// Says whether the server stands in for kube-apiserver in the tests of another program, and so replaces no add-on.
+    #[must_use]
+    pub fn for_tests(self, is_for_tests: bool) -> Self {
+        BuiltIn { is_for_tests, ..self }
     }
 
     /// The latest version of an object of a built-in kind.
@@ -314,6 +324,8 @@ impl Admission for BuiltIn {
         })?;
         load_balancers::check_pool(request, new, old, || self.all("", "services", None))?;
         pod_network::check(request, || self.find("", "configmaps", "kube-system", "skep-config"), warnings)?;
+        let replaces = |program| !self.is_for_tests && mistakes::replaces(&self.caches, program);
+        mistakes::check(request, new, old, replaces, warnings)?;
         devices::check_status(request, new, old, &self.authorizer)?;
         let of_certificates = match request.subresource {
             "approval" => Plugin::CertificateApproval,

@@ -58,7 +58,12 @@ fn proxy_in_a_pod_gets_connections_to_services() -> Result<()> {
     cluster.wait("the rule to see the endpoint's address", || {
         respondent().is_ok_and(|name| name.starts_with("web-"))
     })?;
-    annotate("proxy")?;
+    assert!(annotate("proxy").is_err(), "an invalid value is accepted");
+    let invalid = json!({"metadata": {"annotations": {"skep.dev/service-translation": "proxy"}}});
+    cluster
+        .api
+        .merge(&format!("/api/v1/namespaces/default/pods/{POD}?fieldValidation=Warn"), &invalid)?
+        .success()?;
     cluster.wait_event(POD, "ServiceTranslationNotApplied", "must be packet or socket")?;
     cluster.wait("the proxy to get connections again", || respondent().is_ok_and(|name| name == POD))
 }

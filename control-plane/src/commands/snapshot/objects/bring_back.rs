@@ -143,7 +143,8 @@ impl<'a> Work<'a> {
     async fn write(&self, method: Method, path: &str, body: &Value) -> Result<Value, Status> {
         let format =
             if method == Method::PATCH { "application/merge-patch+json" } else { "application/json" };
-        self.client.json(method, path, format, Some(body)).await
+        // A mistake that was stored must not keep its object from coming back.
+        self.client.json(method, &format!("{path}?fieldValidation=Warn"), format, Some(body)).await
     }
 
     /// Waits while an object exists and is in a state. Returns whether it still is at the time limit.
