@@ -95,7 +95,7 @@ fn suggested_policies_let_real_programs_work_and_keep_a_stranger_out() -> Result
     succeeds(
         &lab,
         &format!(
-            "cd {}; kubectl skep policy suggest > seen.yaml && kubectl skep policy check -f seen.yaml && kubectl apply -f seen.yaml",
+            "cd {}; kubectl skep policy suggest --allow-wide-rules > seen.yaml && kubectl skep policy check -f seen.yaml && kubectl apply -f seen.yaml",
             config.dir.display()
         ),
     )?;

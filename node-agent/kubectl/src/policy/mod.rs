@@ -20,7 +20,7 @@ use futures::StreamExt as _;
 use records::Records;
 use skep_client::{Client as _, Collection, HttpClient, ListOptions, Patch, WriteOptions};
 use skep_object::Object;
-use skep_policy::Cluster;
+use skep_policy::{Cluster, Machine};
 use std::io::{IsTerminal as _, stdout};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -29,13 +29,20 @@ use std::sync::Arc;
 pub(crate) enum Action {
     /// Print policies that allow what was seen in a namespace.
     ///
-    /// Prints one NetworkPolicy for each workload, and changes nothing. Comments say which period they cover and what is missing. Exits
-    /// with code 1 if a node does not answer. Requires permission to list nodes and services, and to get nodes/traffic.
-    Suggest(Period),
+    /// Prints one NetworkPolicy for each workload, and changes nothing. Comments say which period they cover and what is missing. Rules
+    /// for a whole namespace or for all addresses are commented out, and the command then exits with code 3. Exits with code 1 if a node
+    /// does not answer. Requires permission to list nodes and services, and to get nodes/traffic.
+    Suggest {
+        #[command(flatten)]
+        period: Period,
+        /// Do not comment out the rules that allow a whole namespace or all addresses.
+        #[arg(long)]
+        allow_wide_rules: bool,
+    },
     /// List the seen connections that policies would refuse.
     ///
     /// Evaluates the policies in the files together with those of the cluster, as after `kubectl apply`, and changes nothing. Exits with
-    /// code 1 if a connection would be refused, or if a file, a policy or a recorded connection cannot be evaluated. Requires permission to
+    /// code 3 if a connection would be refused, and 1 if a file, a policy or a connection cannot be evaluated. Requires permission to
     /// list nodes, namespaces, services and policies, to get nodes/traffic, and to patch the policies, for a dry run that finds misspelt
     /// fields.
     Check {
@@ -62,20 +69,23 @@ pub(crate) struct Period {
 /// `namespace` is that of the command line or the context.
 pub(crate) async fn run(client: &HttpClient, namespace: &str, action: &Action) -> Result<()> {
     match action {
-        Action::Suggest(period) => {
+        Action::Suggest { period, allow_wide_rules } => {
             let records = read_records(client, period).await?;
-            let Some((text, notes)) = suggest::policies(&records, namespace) else {
+            let Some(suggested) = suggest::policies(&records, namespace, *allow_wide_rules) else {
                 warn(&records.notes());
                 records.ensure_all_nodes()?;
                 bail!(
                     "no pod with its own network has run in the namespace {namespace}; choose another one with -n"
                 );
             };
-            output::write(&mut stdout(), &text)?;
+            output::write(&mut stdout(), &suggested.text)?;
             if !stdout().is_terminal() {
-                warn(&notes);
+                warn(&suggested.notes);
             }
-            records.ensure_all_nodes()
+            records.ensure_all_nodes()?;
+            let message = "rules that allow more than was seen are commented out, so the policies refuse their connections; \
+                           edit these rules, or use --allow-wide-rules";
+            if suggested.needs_decision() { Err(crate::exit::finding(message.to_owned())) } else { Ok(()) }
         }
         Action::Check { files, period, output, codes } => {
             let mut found = Manifests::default();
@@ -163,7 +173,7 @@ async fn read_records(client: &HttpClient, period: &Period) -> Result<Records> {
     Ok(records)
 }
 
-/// The policies and namespaces of the cluster. Adds what the user may not read to `unread`.
+/// The policies, namespaces and nodes of the cluster. Adds what the user may not read to `unread`.
 async fn read_policies(client: &HttpClient, unread: &mut Vec<String>) -> Result<Cluster> {
     let list = async |collection: Collection| match client.list(&collection, &ListOptions::default()).await {
         Ok(list) => Ok(list.items),
@@ -172,10 +182,12 @@ async fn read_policies(client: &HttpClient, unread: &mut Vec<String>) -> Result<
         Err(status) => Err(status),
     };
     let needed = |status: skep_object::Status| {
-        anyhow::anyhow!("cannot read the present policies and namespaces: {}", status.message)
+        anyhow::anyhow!("cannot read the present policies, namespaces and nodes: {}", status.message)
     };
     let namespaces = list(Collection::core("namespaces")).await.map_err(needed)?;
+    let nodes = list(Collection::core("nodes")).await.map_err(needed)?;
     Ok(Cluster {
+        nodes: nodes.iter().map(|node| Arc::new(Machine::read(node))).collect(),
         policies: list(Collection::network_policies()).await.map_err(needed)?,
         // RBAC refuses the list whether or not the kind is installed, and few may read it.
         cluster_policies: match list(Collection::cluster_network_policies()).await {

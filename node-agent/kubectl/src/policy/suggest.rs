@@ -14,6 +14,32 @@ type Ports<'a> = BTreeSet<(Port<'a>, &'a str)>;
 /// The lines of a peer in YAML, and the comment that names it.
 type Peer = (Vec<String>, String);
 
+/// The line before a rule that is commented out.
+const WIDE: &str = "# This rule allows more than was seen. Narrow it, or remove its `# `.";
+
+/// What [`policies`] returns.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Suggested {
+    /// The policies as YAML.
+    pub(super) text: String,
+    /// What is incomplete about them.
+    pub(super) notes: Vec<String>,
+}
+
+impl Suggested {
+    /// Whether a rule is commented out.
+    pub(super) fn needs_decision(&self) -> bool {
+        self.text.contains(WIDE)
+    }
+}
+
+/// Whether the lines of a peer stand for a whole namespace, or for all addresses.
+fn is_wide(lines: &[String]) -> bool {
+    lines
+        .iter()
+        .any(|line| line == "podSelector: {}" || line.starts_with("ipBlock:") && line.contains("/0\""))
+}
+
 /// What a workload needs.
 #[derive(Default)]
 struct Rules<'a> {
@@ -73,7 +99,7 @@ impl<'a> Suggestion<'a> {
             let found = selector(workload, &[self.pods.get(&**namespace).map_or(&[][..], Vec::as_slice), &[pod]].concat());
             if found.labels.is_empty() {
                 self.notes.insert(format!(
-                    "{namespace}/{workload} has no stable label, so it gets no policy, and rules for it allow its whole namespace. Add a label to its pod template."
+                    "{namespace}/{workload} has no stable label, so it gets no policy, and a rule for it has to allow its whole namespace. Add a label to its pod template."
                 ));
             } else if !found.also.is_empty() {
                 self.notes.insert(format!("The labels of {namespace}/{workload} also select {}.", found.also.join(", ")));
@@ -152,7 +178,7 @@ impl<'a> Suggestion<'a> {
             .extend(link.reason.iter().map(|reason| format!("{reason}, so both are allowed the same work.")));
         if let End::Machines { has_more: true, .. } = other {
             let Link { client, server, port, protocol, .. } = link;
-            self.notes.insert(format!("{client} to {server}, {port}/{protocol}: there were too many addresses to list, so all but those of pods are allowed."));
+            self.notes.insert(format!("{client} to {server}, {port}/{protocol}: there were too many addresses to list, so a rule has to allow all but those of pods."));
         }
         // A client repeats a query over TCP if the response is long.
         let dns = ["TCP", "UDP"].map(|protocol| (Port::Number(DNS_PORT), protocol));
@@ -173,14 +199,18 @@ impl<'a> Suggestion<'a> {
     }
 }
 
-/// The lines of the rules for one direction. Peers with the same ports share a rule.
-fn direction(field: &str, side: &str, peers: &BTreeMap<Peer, Ports<'_>>) -> Vec<String> {
-    let mut by_ports: BTreeMap<&Ports<'_>, BTreeMap<&[String], &str>> = BTreeMap::new();
+/// The lines of the rules for one direction. Peers with the same ports share a rule. Unless they are allowed, wide peers get rules of their
+/// own, which are commented out as a whole: a rule without peers would allow everything.
+fn direction(field: &str, side: &str, peers: &BTreeMap<Peer, Ports<'_>>, allows_wide: bool) -> Vec<String> {
+    let mut by_ports: BTreeMap<_, BTreeMap<&[String], &str>> = BTreeMap::new();
     for ((lines, name), ports) in peers {
-        by_ports.entry(ports).or_default().insert(lines, name);
+        let withheld = (!allows_wide && is_wide(lines)).then_some(&lines[..]);
+        by_ports.entry((withheld, ports)).or_default().insert(lines, name);
     }
     let mut out = Vec::from_iter((!peers.is_empty()).then(|| format!("{field}:")));
-    for (ports, peers) in by_ports {
+    for ((withheld, ports), peers) in by_ports {
+        out.extend(withheld.map(|_| WIDE.to_owned()));
+        let start = out.len();
         out.push(format!("- {side}:"));
         for (lines, name) in peers {
             let first = format!("  - {} # {}", lines[0], printable_line(name));
@@ -203,11 +233,20 @@ fn direction(field: &str, side: &str, peers: &BTreeMap<Peer, Ports<'_>>) -> Vec<
                 ["  ports:".to_owned()].into_iter().chain(ports.iter().map(|port| format!("  - {port}"))),
             ),
         }
+        if withheld.is_some() {
+            out[start..].iter_mut().for_each(|line| line.insert_str(0, "# "));
+        }
     }
     out
 }
 
-fn policy(namespace: &str, workload: &str, labels: &Labels<'_>, rules: &Rules<'_>) -> String {
+fn policy(
+    namespace: &str,
+    workload: &str,
+    labels: &Labels<'_>,
+    rules: &Rules<'_>,
+    allows_wide: bool,
+) -> String {
     let (name, namespace) = (scalar(&format!("{workload}-seen")), scalar(namespace));
     let mut text = format!(
         "---\napiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata:\n  name: {name}\n  namespace: {namespace}\n"
@@ -223,14 +262,14 @@ fn policy(namespace: &str, workload: &str, labels: &Labels<'_>, rules: &Rules<'_
     let spec = [
         label_selector("podSelector", labels),
         types,
-        direction("ingress", "from", &rules.ingress),
-        direction("egress", "to", &rules.egress),
+        direction("ingress", "from", &rules.ingress, allows_wide),
+        direction("egress", "to", &rules.egress, allows_wide),
     ];
     text + "spec:\n" + &spec.concat().iter().map(|line| format!("  {line}\n")).collect::<String>()
 }
 
-/// The policies for a namespace as YAML, and what is incomplete about them; `None` if it had no pods.
-pub(super) fn policies(records: &Records, namespace: &str) -> Option<(String, Vec<String>)> {
+/// The policies for a namespace; `None` if it had no pods.
+pub(super) fn policies(records: &Records, namespace: &str, allows_wide: bool) -> Option<Suggested> {
     let mut pods: BTreeMap<&str, Vec<&SeenPod>> = BTreeMap::new();
     records.pods().for_each(|pod| pods.entry(&pod.namespace).or_default().push(pod));
     // A workload that is gone needs a policy only if it had connections, as a CronJob has.
@@ -268,7 +307,7 @@ pub(super) fn policies(records: &Records, namespace: &str) -> Option<(String, Ve
                 .notes
                 .insert(format!("{namespace}/{workload} had no connections, so its policy refuses all."));
         }
-        policies += &policy(namespace, workload, &labels, &rules);
+        policies += &policy(namespace, workload, &labels, &rules, allows_wide);
     }
     let notes: Vec<String> = records.notes().into_iter().chain(suggestion.notes).collect();
     let head = [
@@ -276,5 +315,5 @@ pub(super) fn policies(records: &Records, namespace: &str) -> Option<(String, Ve
         NEVER_SEEN.to_owned(),
     ];
     let comment = |note: &String| fill("# ", &printable_line(note)).replace("\n ", "\n#") + "\n";
-    Some((head.iter().chain(&notes).map(comment).collect::<String>() + &policies, notes))
+    Some(Suggested { text: head.iter().chain(&notes).map(comment).collect::<String>() + &policies, notes })
 }

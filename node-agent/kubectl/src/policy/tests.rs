@@ -112,6 +112,11 @@ fn read(yaml: &str) -> Cluster {
     }
 }
 
+/// The text and the notes with `--allow-wide-rules`.
+fn suggested(records: &Records, namespace: &str) -> Option<(String, Vec<String>)> {
+    suggest::policies(records, namespace, true).map(|found| (found.text, found.notes))
+}
+
 /// What would be refused, with these present policies.
 fn refused(records: &Records, present: &str, new: &str) -> Vec<String> {
     let present =
@@ -131,7 +136,7 @@ fn refused(records: &Records, present: &str, new: &str) -> Vec<String> {
 
 #[test]
 fn suggested_policies_allow_what_was_seen_and_nothing_else() {
-    let (text, notes) = suggest::policies(&records(shop(|_| Vec::new())), "shop").unwrap();
+    let (text, notes) = suggested(&records(shop(|_| Vec::new())), "shop").unwrap();
     let web = r#"
   name: web-seen
   namespace: shop
@@ -214,7 +219,7 @@ fn gaps_in_the_records_are_named() {
         ("n3".into(), Err("no answer\n\x1b[2J".into())),
     ];
     let records = Records::new(answers, None);
-    let (text, notes) = suggest::policies(&records, "shop").unwrap();
+    let (text, notes) = suggested(&records, "shop").unwrap();
     for part in [
         "n3 are missing",
         "n2 begin only at 1970-01-02 01:00",
@@ -233,7 +238,7 @@ fn gaps_in_the_records_are_named() {
         assert!(report.unchecked.iter().any(|one| one.contains(part)), "{part} in {report:#?}");
     }
     assert!(report.text().contains("incomplete") && report.unchecked.len() == 3, "{report:#?}");
-    assert_eq!(suggest::policies(&records, "other"), None);
+    assert_eq!(suggested(&records, "other"), None);
 }
 
 #[test]
@@ -317,7 +322,7 @@ fn cart(is_headless: bool) -> Records {
 fn all_pods_of_a_used_service_may_do_the_same_work() {
     for is_headless in [false, true] {
         let mut records = cart(is_headless);
-        let (text, notes) = suggest::policies(&records, "shop").unwrap();
+        let (text, notes) = suggested(&records, "shop").unwrap();
         let for_later_pods =
             "# Service shop/cart\n        matchLabels: {app: cart}\n    ports: [{port: http}]\n";
         assert!(text.contains(for_later_pods), "{text}");
@@ -325,7 +330,7 @@ fn all_pods_of_a_used_service_may_do_the_same_work() {
         assert_eq!(refused(&records, "", &text), [""; 0]);
 
         let services = std::mem::replace(&mut records.services, Err("forbidden".into()));
-        let (narrow, notes) = suggest::policies(&records, "shop").unwrap();
+        let (narrow, notes) = suggested(&records, "shop").unwrap();
         assert!(notes[0].contains("Services cannot be listed"), "{notes:?}");
         assert_eq!(Report::of(&records, &Cluster::default(), read(&narrow)).unchecked.len(), 1);
         records.services = services;
@@ -348,7 +353,7 @@ fn labels_of_one_run_are_not_suggested_and_fail_the_check() {
             vec![pod(&format!("shop/{workload}"), 1, &format!("{key}={value}")), pod("shop/db", 2, "app=db")];
         let connections = vec![seen(peer(&pods[0]), peer(&pods[1]), 5432)];
         let records = records(SeenTraffic { until: 100_000, connections, pods, ..SeenTraffic::default() });
-        let (text, notes) = suggest::policies(&records, "shop").unwrap();
+        let (text, notes) = suggested(&records, "shop").unwrap();
         assert_eq!(text.contains(key), !is_one_time, "{text}");
         assert!(notes.concat().contains("Add a label to its pod template"), "{notes:?}");
         assert_eq!(refused(&records, "", &text), [""; 0]);
@@ -377,4 +382,23 @@ fn addresses_that_were_not_recorded_are_unknown_unless_all_are_allowed() {
         unchecked.len() == 1 && unchecked[0].starts_with("outside to shop/web, 8080/TCP"),
         "{unchecked:?}"
     );
+}
+
+#[test]
+fn rules_for_all_addresses_or_a_whole_namespace_are_commented_out() {
+    let mut traffic = shop(|_| vec![seen(at("10.244.0.9"), at("10.244.0.3"), 5432)]);
+    traffic.pods.push(pod("monitoring/report", 9, ""));
+    let records = records(traffic);
+    let found = suggest::policies(&records, "shop", false).unwrap();
+    let text = &found.text;
+    // The only rule of `replica` is among them, and `web` keeps the other peer for the same port.
+    let expected =
+        ["192.0.2.9 (outside) shop/web 8080 ingress", "monitoring/report shop/replica 5432 ingress"];
+    let mut lost = refused(&records, "", text);
+    lost.sort();
+    assert!(found.needs_decision() && lost == expected, "{lost:?} in {text}");
+    let accepted = text.replace("\n  # - ", "\n  - ").replace("\n  #   ", "\n    ");
+    assert_eq!(refused(&records, "", &accepted), [""; 0], "{accepted}");
+    assert!(!suggest::policies(&records, "shop", true).unwrap().needs_decision());
+    assert!(!suggest::policies(&cart(false), "shop", false).unwrap().needs_decision());
 }
