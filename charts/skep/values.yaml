@@ -26,9 +26,8 @@ podEncryption: "off"
 # Metrics and the data of `kubectl skep`, over HTTP: they also tell which workloads talk to each other, and which names they look up. With
 # 127.0.0.1:10246 only programs on the node can read them.
 metricsBindAddress: 0.0.0.0:10246
-# Whether that port needs the token in the Secret RELEASE-metrics-token. If unset, it does in a new installation, and an upgrade changes
-# nothing.
-metricsToken: null
+# Whether that port needs the token in the Secret RELEASE-metrics-token.
+metricsToken: true
 
 # More flags of skep-agent, such as --lb-mode=dsr or --host-routing=kernel.
 extraArgs: []

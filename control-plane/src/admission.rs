@@ -45,6 +45,11 @@ fn ranges(text: &str) -> Result<List<IpNet>, String> {
 }
 
 impl AdmissionFlags {
+    /// Allows any `externalIPs` unless ranges are given, as kube-apiserver does. Without nodes, they attract no traffic.
+    pub(crate) fn allow_external_ips(&mut self) {
+        self.external_ip_ranges = self.external_ip_ranges.take().or_else(|| ranges("0.0.0.0/0,::/0").ok());
+    }
+
     /// The settings of the plugins, with the content of their configuration file.
     pub(crate) fn settings(&self) -> anyhow::Result<Settings> {
         let configuration = match &self.admission_control_config_file {
@@ -56,7 +61,7 @@ impl AdmissionFlags {
             configuration,
             enabled: self.enable_admission_plugins.iter().flatten().copied().collect(),
             disabled: self.disable_admission_plugins.iter().flatten().copied().collect(),
-            external_ip_ranges: self.external_ip_ranges.as_deref().map(<[IpNet]>::to_vec),
+            external_ip_ranges: Some(self.external_ip_ranges.iter().flatten().copied().collect()),
             pod_security_default: Some(self.pod_security_default).filter(|level| *level != Level::Privileged),
             pod_security_exempt: self.pod_security_exempt_namespaces.to_vec(),
         })
@@ -68,14 +73,14 @@ mod tests {
     use crate::flags::Cli;
 
     #[test]
-    fn no_ranges_differ_from_any_address() {
+    fn external_ips_need_a_range() {
         let ranges = |line: &[&str]| {
             let cli = Cli::read([&["skep-server"], line].concat()).map_err(|error| error.to_string())?;
             Ok::<_, String>(
                 cli.serve.admission.settings().unwrap().external_ip_ranges.map(|ranges| ranges.len()),
             )
         };
-        assert_eq!(ranges(&[]), Ok(None));
+        assert_eq!(ranges(&[]), Ok(Some(0)));
         assert_eq!(ranges(&["--external-ip-ranges", ""]), Ok(Some(0)));
         assert_eq!(ranges(&["--external-ip-ranges=0.0.0.0/0, ::/0,192.0.2.7/32"]), Ok(Some(3)));
         assert!(

@@ -83,6 +83,7 @@ pub(crate) fn api_server(line: &[OsString]) -> Result<Cli> {
     let controllers = std::env::var(CONTROLLERS).unwrap_or_default();
     controllers.parse::<skep_controllers::Selection>().map_err(anyhow::Error::msg).context(CONTROLLERS)?;
     let mut cli = Cli::read(translated(flags, dir, &controllers)?)?;
+    cli.serve.admission.allow_external_ips();
     cli.serve.is_for_tests = true;
     Ok(cli)
 }

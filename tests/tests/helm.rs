@@ -104,12 +104,32 @@ fn manage_own_chart(helm: &Helm<'_>) -> Result<()> {
         secret.and_then(|response| response.success()).ok().map(|secret| secret["data"]["token"].clone())
     };
     let first = token().context("the metrics port of a new installation needs no token")?;
-    for (value, expected) in
-        [("role=network", Some(first)), ("metricsToken=false", None), ("role=network", None)]
-    {
+    for (value, expected) in [("role=network", Some(first)), ("metricsToken=false", None)] {
         helm.run(&[&["upgrade"][..], &release[..], &["--set", value][..]].concat())?;
         assert_eq!(token(), expected, "{value}");
     }
+
+    // An upgrade from agents of 0.4.0 without a token, beside a router.
+    let network = [&["upgrade"][..], &release[..], &["--set=role=network"][..]].concat();
+    let kubectl = |line: &str| -> Result<()> {
+        let output = helm.cluster.shell(&format!("kubectl -n kube-system {line}"))?;
+        ensure!(output.code == Some(0), "{output:?}");
+        Ok(())
+    };
+    kubectl("label --overwrite daemonset skep app.kubernetes.io/version=0.4.0")?;
+    kubectl(
+        r#"run router --image=none --annotations=skep.dev/allow-any-source=true --overrides='{"spec": {"nodeSelector": {"none": "none"}}}'"#,
+    )?;
+    let errors = String::from_utf8_lossy(&helm.output(&network)?.stderr).into_owned();
+    ensure!(errors.contains("kubectl label namespace kube-system"), "{errors}");
+    kubectl("label namespace kube-system skep.dev/allow-any-source=true")?;
+    helm.run(&[&network[..], &["--dry-run=server"][..]].concat())?;
+    kubectl(&format!(
+        "label --overwrite daemonset skep app.kubernetes.io/version={}",
+        env!("CARGO_PKG_VERSION")
+    ))?;
+    helm.run(&network)?;
+    ensure!(token().is_some(), "an upgrade leaves the metrics port open");
 
     let upgrade = helm.output(&[&["upgrade"][..], &release[..], &["--set=dns.enabled=true"][..]].concat())?;
     let errors = String::from_utf8_lossy(&upgrade.stderr);

@@ -74,15 +74,24 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{- end -}}
 {{- end }}
 
-{{/* Not empty if the metrics port needs a token. By default an upgrade does not change that, because Prometheus would lose the metrics. */}}
+{{/* Not empty if the metrics port needs a token. The values of an earlier release may have null. */}}
 {{- define "skep.needsToken" -}}
-{{- if kindIs "bool" .Values.metricsToken -}}
-  {{- if .Values.metricsToken }}true{{ end -}}
-{{- else if .Release.IsInstall -}}
-  true
-{{- else -}}
-  {{- $agent := lookup "apps/v1" "DaemonSet" .Release.Namespace (include "skep.name" .) -}}
-  {{- if or (not $agent) (contains "--metrics-token-file" (toJson $agent.spec)) }}true{{ end -}}
+{{- if ne (toString .Values.metricsToken) "false" }}true{{ end -}}
+{{- end }}
+
+{{/* Fails if an upgrade from 0.4 would stop a router in a pod, whose namespace now needs a label. */}}
+{{- define "skep.requireLabelledRouters" -}}
+{{- $key := "skep.dev/allow-any-source" -}}
+{{- $agent := lookup "apps/v1" "DaemonSet" .Release.Namespace (include "skep.name" .) | default dict -}}
+{{- $version := dig "metadata" "labels" "app.kubernetes.io/version" "" $agent -}}
+{{- if and (hasPrefix "0.4." $version) (not (contains "--allow-any-source" (toJson .Values.extraArgs))) -}}
+  {{- range (lookup "v1" "Pod" "" "").items -}}
+    {{- if eq (dig "metadata" "annotations" $key "" .) "true" -}}
+      {{- if ne (dig "metadata" "labels" $key "" (lookup "v1" "Namespace" "" .metadata.namespace)) "true" -}}
+        {{- fail (printf "the annotation %s of the pod %s/%s now counts only in a namespace with that label: run `kubectl label namespace %s %s=true`, or remove the annotation" $key .metadata.namespace .metadata.name .metadata.namespace $key) -}}
+      {{- end -}}
+    {{- end -}}
+  {{- end -}}
 {{- end -}}
 {{- end }}
 

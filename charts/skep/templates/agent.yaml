@@ -1,5 +1,5 @@
 {{- include "skep.requireRecentAgents" . -}}
-{{- if eq .Values.role "network" }}{{ include "skep.requirePodRanges" . }}{{ end -}}
+{{- if eq .Values.role "network" }}{{ include "skep.requirePodRanges" . }}{{ include "skep.requireLabelledRouters" . }}{{ end -}}
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:

@@ -21,9 +21,9 @@ const MIN_SHARED: usize = 64;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum AnySource {
     /// In all namespaces.
-    #[default]
     AllNamespaces,
     /// In namespaces whose label allows it.
+    #[default]
     LabelledNamespaces,
 }
 

@@ -14,7 +14,8 @@ pub const CIS: &str = "cis";
 /// All levels.
 pub const LEVELS: [&str; 3] = skep_settings::HARDENING_LEVELS;
 
-/// The settings that `basic` implies: a user of one namespace cannot take addresses of others.
+/// The settings that `basic` implies: a user of one namespace cannot take addresses of others. They equal the defaults of the programs, but
+/// servers store them for the cluster, in which those of 0.4.0 have other defaults.
 const OF_BASIC: &[(&str, &str)] = &[("allow-any-source", "labelled-namespaces"), ("external-ip-ranges", "")];
 
 /// The settings that `cis` implies in addition, besides the audit policy.

@@ -188,13 +188,15 @@ async fn pods_send_from_any_address_only_where_that_is_allowed() {
     node.attach(8, "web", "u2");
     node.maps.until_isolated(8).await;
     let allowed = |contents: &Contents| [7, 8].map(|ifindex| contents.tables.pods[&ifindex].flags != 0);
-    assert_eq!(allowed(&node.maps.0.borrow()), [true, false], "by default in all namespaces");
-    node.policies.0.state.lock().any_source = AnySource::LabelledNamespaces;
+    assert_eq!(allowed(&node.maps.0.borrow()), [false, false], "by default only in labelled namespaces");
     for (labels, expected) in [(json!({}), false), (json!({KEY: "true"}), true), (json!({KEY: "no"}), false)]
     {
         node.api.put("namespaces", json!({"metadata": {"name": "d", "labels": labels}}));
         node.maps.until(|contents| allowed(contents) == [expected, false]).await;
     }
+    node.policies.0.state.lock().any_source = AnySource::AllNamespaces;
+    node.api.put("namespaces", json!({"metadata": {"name": "d"}}));
+    node.maps.until(|contents| allowed(contents) == [true, false]).await;
 }
 
 #[tokio::test]

@@ -47,7 +47,7 @@ impl Skep {
             "--controllers=",
             "--cluster-dns=",
         ]);
-        command.args(["--scheduler=false", "--local-volumes=false"]);
+        command.args(["--scheduler=false", "--local-volumes=false", "--external-ip-ranges=0.0.0.0/0,::/0"]);
         let process = proc::daemon(&command, &log)?;
         let skep =
             Skep { kubeconfig: data.join("admin.kubeconfig"), _end: AtEnd::new(move || up::end(process))? };

@@ -147,6 +147,10 @@ impl Config {
 pub fn command_line(config: &Config, server: &Server, layout: &Layout) -> Result<Command> {
     let mut settings = config.server_settings()?;
     settings.set("advertise-address", [server.ip.to_string()])?;
+    if config.hardening.is_none() {
+        // For the tests of `externalIPs`.
+        settings.set("external-ip-ranges", ["0.0.0.0/0", "::/0"])?;
+    }
     if skep_machine::hardening::is_cis(&settings) {
         settings
             .set("audit-log-path", [config.server_dir(server).join("audit.log").display().to_string()])?;
