@@ -313,7 +313,7 @@ impl ApiServer {
         }
         let own = own?;
         if !peer.is_known.load(Ordering::Relaxed) && own.in_group("system:authenticated") {
-            peer.is_known.store(true, Ordering::Relaxed);
+            peer.set_known();
         }
         let impersonated = self.checked(self.authenticator.impersonate(&own, headers, info)).await?;
         let Some(impersonated) = impersonated else { return Ok(own) };

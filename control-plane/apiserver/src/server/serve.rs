@@ -14,13 +14,14 @@ use hyper::body::{Body as _, Incoming};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
+use skep_base::admission::{Admission, Slot};
 use skep_registry::hooks::{Body, BodyError, CertificateIdentity};
 use socket2::SockRef;
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
@@ -40,6 +41,10 @@ const STREAMS_WITHOUT_CERTIFICATE: u32 = 100;
 const UNKNOWN_CLIENT: Duration = Duration::from_secs(32);
 /// The same if its certificate was refused. It is verified only once, and may be valid when a wrong clock has been corrected.
 const REFUSED_CLIENT: Duration = Duration::from_secs(5);
+/// Maximum number of connections whose clients have shown no valid credentials yet. Each takes up to 28 KiB.
+const UNKNOWN_CONNECTIONS: u32 = 4096;
+/// Minimum time between two warnings about that limit.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// Interval and timeout of HTTP/2 keepalive pings.
 const PING: Duration = Duration::from_secs(30);
 /// How long the machine of an HTTP/2 client may take to acknowledge data. The kernel doubles the interval between retransmissions, so after
@@ -79,13 +84,19 @@ impl ApiServer {
     ) {
         let acceptor = TlsAcceptor::from(tls);
         let mut connections = JoinSet::new();
+        let (unknown, mut warned) = (Admission::new(UNKNOWN_CONNECTIONS), None::<Instant>);
         tokio::pin!(stop);
         loop {
             tokio::select! {
                 () = &mut stop => break,
                 Some(_) = connections.join_next(), if !connections.is_empty() => {}
-                (stream, _) = skep_base::accept(|| listener.accept()) => {
-                    connections.spawn(self.clone().connection(acceptor.clone(), stream));
+                (stream, from) = skep_base::accept(|| listener.accept()) => {
+                    if let Some(slot) = unknown.admit(from.ip()) {
+                        connections.spawn(self.clone().connection(acceptor.clone(), stream, slot));
+                    } else if warned.is_none_or(|time| time.elapsed() > WARNING_INTERVAL) {
+                        warned = Some(Instant::now());
+                        tracing::warn!(client = %from.ip(), "closing new connections of a client that has too many without credentials");
+                    }
                 }
             }
         }
@@ -96,7 +107,7 @@ impl ApiServer {
         let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, all).await;
     }
 
-    async fn connection(self: Arc<Self>, acceptor: TlsAcceptor, stream: TcpStream) {
+    async fn connection(self: Arc<Self>, acceptor: TlsAcceptor, stream: TcpStream, slot: Slot) {
         let _ = stream.set_nodelay(true);
         let address = stream.peer_addr().ok().map(|address| address.ip());
         let stream = match tokio::time::timeout(HANDSHAKE, acceptor.accept(stream)).await {
@@ -111,7 +122,8 @@ impl ApiServer {
         }
         let certificates = session.peer_certificates().unwrap_or_default();
         let certificate = self.authenticator.certificate_identity(certificates);
-        self.serve_http(stream, Peer { address, certificate, ..Peer::default() }).await;
+        self.serve_http(stream, Peer { address, certificate, slot: Some(slot).into(), ..Peer::default() })
+            .await;
     }
 
     /// Serves the requests of a connection. One whose client stays unknown is closed, and dropped if its requests do not end in time.
@@ -122,7 +134,9 @@ impl ApiServer {
     ) {
         let has_certificate =
             !matches!(peer.certificate, CertificateIdentity::Absent | CertificateIdentity::Invalid);
-        peer.is_known.store(has_certificate, Ordering::Relaxed);
+        if has_certificate {
+            peer.set_known();
+        }
         let peer = Arc::new(peer);
         let watching = peer.clone();
         let is_unknown = || !watching.is_known.load(Ordering::Relaxed);
@@ -278,6 +292,22 @@ mod tests {
             served.await.unwrap();
         }
         assert_eq!(known.send_request(request("admin")).await.unwrap().status(), 200);
+    }
+
+    #[tokio::test]
+    async fn a_connection_uses_the_share_of_its_client_until_it_has_shown_credentials() {
+        let site = test_server_with(Limits::default(), Handlers::default()).await;
+        let ((near, far), unknown) = (tokio::io::duplex(1 << 16), Admission::new(2));
+        let slot = unknown.admit([192, 0, 2, 1].into()).into();
+        tokio::spawn(site.server.clone().serve_http(far, Peer { slot, ..Peer::default() }));
+        let (mut client, connection) =
+            http2::handshake(TokioExecutor::new(), TokioIo::new(near)).await.unwrap();
+        tokio::spawn(connection);
+        for (user, counted) in [("stranger", 1), ("admin", 0)] {
+            let request = Request::get("http://localhost/metrics").header("user", user);
+            client.send_request(request.body(Full::<Bytes>::default()).unwrap()).await.unwrap();
+            assert_eq!(unknown.open(), counted, "{user}");
+        }
     }
 
     #[tokio::test]

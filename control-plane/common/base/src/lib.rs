@@ -4,6 +4,7 @@
 mod accept;
 #[cfg(feature = "addresses")]
 pub mod addresses;
+pub mod admission;
 mod backoff;
 pub mod cidr;
 pub mod clock;
