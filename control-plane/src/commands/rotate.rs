@@ -1,6 +1,6 @@
 //! The command that replaces keys of a running cluster.
 
-use anyhow::anyhow;
+use anyhow::{anyhow, bail};
 use clap::{Args, ValueEnum};
 use skep_apiserver::administrators::{KUBECONFIG, LocalServer};
 use skep_apiserver::rotation::command::Command;
@@ -11,6 +11,17 @@ use skep_pki::Subject;
 use skep_settings::api_address::DIRECT_CONTEXT;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+
+/// Why a rotation would not revoke all tokens, and what does.
+const KEY_FILES: &str = "\
+the servers accept tokens signed with the keys of
+service-account-signing-key-file or service-account-key-file, which this command
+cannot replace. Nothing was changed. To revoke these tokens:
+  1. Write a new key into the signing key's file, and remove old keys from
+     service-account-key-file.
+  2. Restart that server, and then the others.
+  3. Run this command with --keep-key-files. It replaces the cluster's own key,
+     and renews the tokens of pods and Secrets.";
 
 /// What the command replaces.
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -43,6 +54,9 @@ pub(crate) struct RotateCommand {
     /// Do not wait for this node; after a rotation of the CAs it has to join again (repeatable)
     #[arg(long = "skip-node", value_name = "NAME")]
     skipped_nodes: Vec<String>,
+    /// With token-key: go on although the tokens of service-account-signing-key-file and service-account-key-file stay valid
+    #[arg(long)]
+    keep_key_files: bool,
 }
 
 /// The server's own URL, if its kubeconfig names the API address first.
@@ -54,7 +68,8 @@ fn direct_url(data_dir: &Path) -> Option<String> {
 impl RotateCommand {
     /// Runs the command.
     pub(crate) fn run(self) -> anyhow::Result<()> {
-        let RotateCommand { what, data_dir, server, grace_period: grace, skipped_nodes } = self;
+        let RotateCommand { what, data_dir, server, grace_period: grace, skipped_nodes, keep_key_files } =
+            self;
         let failed = |status: Status| anyhow!(status.message);
         let server = LocalServer::new(&data_dir, server.or_else(|| direct_url(&data_dir))).map_err(failed)?;
         let command = Command { server, grace, skipped_nodes, say: &|line| eprintln!("{line}") };
@@ -68,9 +83,16 @@ impl RotateCommand {
                 );
             }
             What::TokenKey => {
+                let kept = match runtime.block_on(command.has_key_files()).map_err(failed)? {
+                    None => bail!("the server runs an older release: restart it"),
+                    Some(true) if !keep_key_files => bail!(KEY_FILES),
+                    Some(true) => "Tokens signed with the keys in your files stay valid.\n",
+                    Some(false) => "",
+                };
                 runtime.block_on(command.rotate(Subject::TokenKey)).map_err(failed)?;
                 println!(
-                    "Tokens signed with the old key are no longer accepted. Replace any tokens that you have copied, and make a new snapshot."
+                    "Tokens signed with the cluster's old key are no longer accepted.\n{kept}Replace any tokens that you have copied, and \
+                     make a new snapshot."
                 );
             }
             What::AdminKubeconfig => {

@@ -152,6 +152,14 @@ impl Command<'_> {
         }
     }
 
+    /// See [`Progress::has_key_files`].
+    ///
+    /// # Errors
+    /// If the files of the server cannot be read.
+    pub async fn has_key_files(&self) -> Result<Option<bool>, Status> {
+        self.until(PAUSE, async |_, client| Ok(ask(client, Method::GET, None).await?.has_key_files)).await
+    }
+
     /// Rotates the CAs or the key of tokens, or continues that. When it returns, the old ones are refused.
     ///
     /// # Errors

@@ -25,6 +25,7 @@ const MAX_BODY: usize = 1 << 10;
 
 /// The state of rotations. It contains no key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub struct Progress {
     /// Number of the steps of all rotations so far.
     pub version: u64,
@@ -32,6 +33,8 @@ pub struct Progress {
     pub step: Option<Step>,
     /// The servers that have not taken the last step.
     pub behind: Vec<String>,
+    /// Whether the server also accepts tokens of keys in an administrator's files. Servers before 0.5.0 do not say.
+    pub has_key_files: Option<bool>,
 }
 
 /// The body of a request for the next step.
@@ -92,7 +95,7 @@ impl Rotation {
         let mut members = self.store().members();
         members.retain(|member| self.report_of(member.id).is_none_or(|report| report.version < version));
         let behind = members.iter().map(|member| format!("{} ({})", member.address, id_text(member.id)));
-        Progress { version, step, behind: behind.collect() }
+        Progress { version, step, behind: behind.collect(), has_key_files: Some(self.keys.has_given()) }
     }
 
     async fn advance(self: &Arc<Self>, next: &NextStep) -> Result<(), Status> {

@@ -227,6 +227,11 @@ impl Keys {
         Ok(())
     }
 
+    /// Whether an administrator has given keys, which a rotation does not replace.
+    pub fn has_given(&self) -> bool {
+        !self.given.is_empty()
+    }
+
     /// Signs claims.
     pub fn sign(&self, claims: &impl Serialize) -> Result<String, KeyError> {
         let cluster = self.cluster.read();
