@@ -158,7 +158,7 @@ pub(crate) struct Serve {
     pub(crate) verbose: u8,
     /// The flags on the command line, each with its values; a switch has none.
     #[arg(skip)]
-    given: BTreeMap<String, Vec<OsString>>,
+    pub(crate) given: BTreeMap<String, Vec<OsString>>,
     /// The settings from which the fields were read, as texts.
     #[arg(skip)]
     values: Values,
@@ -190,7 +190,7 @@ impl Serve {
             Some((key.name.to_owned(), text))
         };
         KEYS.iter()
-            .filter(|key| key.scope.is_stored() || key.scope == Scope::Alike)
+            .filter(|key| key.scope.is_stored() || matches!(key.scope, Scope::Alike | Scope::Shared))
             .filter_map(line)
             .collect()
     }

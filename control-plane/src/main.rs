@@ -1,5 +1,6 @@
 //! skep-server: parses the command line, then starts the control plane or runs an offline command.
 
+mod access;
 mod added_cidrs;
 mod address_pools;
 mod admission;

@@ -94,7 +94,7 @@ struct Server {
 
 impl Server {
     async fn start(mut setup: Setup) -> anyhow::Result<Server> {
-        let settings = Settings::open(&mut setup).await?;
+        let (settings, access) = Settings::open(&mut setup).await?;
         let now = jiff::Timestamp::now();
         let (address, pki) = (setup.address, setup.keyring.pki.clone());
         let Serve { identity, own_keys, .. } = &setup.flags;
@@ -118,6 +118,10 @@ impl Server {
             .snapshots(&setup.store, setup.flags.encryption.settings(&setup.flags.data_dir));
         let (background, rotation) =
             api_server(&setup, settings.clone(), &certificates, &health, snapshots.clone()).await?;
+        let mut tasks = Vec::new();
+        if let Some(access) = access {
+            tasks.push(settings.share(access).await);
+        }
         let api_address = ApiAddress::start(&setup, &health)?;
 
         let Setup { flags, network, listener, audit, scheduler, store, peer, .. } = setup;
@@ -130,7 +134,7 @@ impl Server {
             );
         }
         background.start();
-        let mut tasks = vec![tokio::spawn(health.clone().monitor(store.clone()))];
+        tasks.push(tokio::spawn(health.clone().monitor(store.clone())));
         if let Some((_, identity)) = peer {
             tokio::spawn(follow_renewals(certificates.peers(now)?, identity));
             let caches = background.server.registry().caches().clone();

@@ -3,12 +3,26 @@
 use super::metrics::{digest_label, server_label};
 use parking_lot::Mutex;
 use skep_metrics::{Exposition, Kind};
-use std::path::PathBuf;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 /// Time between two looks at a file.
 pub const INTERVAL: Duration = Duration::from_secs(5);
+
+/// The digests of the contents in force, for all files of this process.
+static IN_FORCE: Mutex<BTreeMap<PathBuf, String>> = Mutex::new(BTreeMap::new());
+
+/// The digest of a configuration, as metrics show it.
+pub fn digest(text: &[u8]) -> String {
+    digest_label(text)
+}
+
+/// Whether this process has accepted the present content of a file, and uses it.
+pub fn is_in_force(path: &Path) -> bool {
+    skep_client::text::read_bytes(path).is_ok_and(|text| IN_FORCE.lock().get(path) == Some(&digest(&text)))
+}
 
 /// Calls `reload` at each look at a file, until its owner is dropped. Needs a runtime.
 pub fn follow<T: Send + Sync + 'static>(owner: &Arc<T>, reload: fn(&T)) {
@@ -20,6 +34,11 @@ pub fn follow<T: Send + Sync + 'static>(owner: &Arc<T>, reload: fn(&T)) {
             reload(&owner);
         }
     });
+}
+
+/// The file that people edit, if a path is a link to it.
+fn target(path: &Path) -> PathBuf {
+    std::fs::read_link(path).ok().filter(|file| file.is_absolute()).unwrap_or_else(|| path.to_owned())
 }
 
 /// A configuration file.
@@ -50,8 +69,8 @@ impl ConfigurationFile {
         subsystem: &'static str,
         apply: impl FnOnce(&[u8]) -> Result<T, String>,
     ) -> Result<(Self, T), String> {
-        let named = |why: &dyn std::fmt::Display| format!("{}: {why}", path.display());
-        let text = std::fs::read(&path).map_err(|why| named(&why))?;
+        let named = |why: &dyn std::fmt::Display| format!("{}: {why}", target(&path).display());
+        let text = skep_client::text::read_bytes(&path).map_err(|why| named(&why))?;
         let applied = apply(&text).map_err(|why| named(&why))?;
         Ok((ConfigurationFile::new(path, subsystem, &text), applied))
     }
@@ -59,13 +78,14 @@ impl ConfigurationFile {
     /// A file whose content `text` is in force.
     pub fn new(path: PathBuf, subsystem: &'static str, text: &[u8]) -> Self {
         let read = digest_label(text);
+        IN_FORCE.lock().insert(path.clone(), read.clone());
         let state = State { in_force: read.clone(), read: Some(read), ..State::default() };
         ConfigurationFile { path, subsystem, state: Mutex::new(state) }
     }
 
     /// Reads the file again and applies its content if it has changed. After an error the old configuration stays in force.
     pub fn reload(&self, apply: impl FnOnce(&[u8]) -> Result<(), String>) {
-        let (read, outcome) = match std::fs::read(&self.path) {
+        let (read, outcome) = match skep_client::text::read_bytes(&self.path) {
             Ok(text) => {
                 let read = digest_label(&text);
                 if self.state.lock().read.as_ref() == Some(&read) {
@@ -75,7 +95,8 @@ impl ConfigurationFile {
             }
             Err(why) => (None, Err(why.to_string())),
         };
-        let path = self.path.display();
+        let file = target(&self.path);
+        let path = file.display();
         let mut state = self.state.lock();
         let [succeeded, failed] = &mut state.reloads;
         let reloads = if outcome.is_ok() { succeeded } else { failed };
@@ -83,6 +104,7 @@ impl ConfigurationFile {
         match outcome {
             Ok(()) => {
                 state.in_force = read.clone().unwrap_or_default();
+                IN_FORCE.lock().insert(self.path.clone(), state.in_force.clone());
                 state.failure = None;
                 tracing::info!(%path, "configuration reloaded");
             }
@@ -157,6 +179,7 @@ mod tests {
             std::fs::write(&path, text).unwrap();
             file.reload(apply);
             assert!(in_force(valid), "{text}: {}", metrics());
+            assert_eq!(is_in_force(&path), text == valid);
             assert_eq!((count("success"), count("failure")), (successes, failures), "{text}");
         }
         std::fs::remove_file(&path).unwrap();

@@ -1,6 +1,7 @@
 //! `/skep/v1/settings`: GET shows the cluster's settings, and PATCH changes them by an object of strings, with null for the default.
 
 use super::Settings;
+use crate::access;
 use crate::stored_settings::{Record, Values, keys, value};
 use http::header::CONTENT_TYPE;
 use http::{Method, Response};
@@ -11,6 +12,7 @@ use skep_macros::dyn_async;
 use skep_object::{Reason, Status};
 use skep_registry::cache::store_status;
 use skep_registry::hooks::{Body, full};
+use skep_settings::shared::{AUDIT_DESTINATION, group_of};
 use skep_settings::{Key, Scope};
 use skep_store::StoreError;
 use std::collections::BTreeMap;
@@ -26,6 +28,9 @@ fn checked(name: &str, text: Option<&str>) -> Result<(&'static str, Option<Strin
     let normal = match key.scope {
         Scope::Cluster => text.map(|text| skep_settings::value::normal(key.kind, text)).transpose(),
         Scope::Fixed => Err("is chosen at `skep init`, and this command cannot change it".to_owned()),
+        Scope::Shared => {
+            Err("comes from a server: change it in /etc/skep/config.yaml on one of them".to_owned())
+        }
         _ => Err("is a setting of each machine: change it in /etc/skep/config.yaml there".to_owned()),
     };
     Ok((key.name, normal.map_err(|why| format!("{name} {why}"))?))
@@ -57,8 +62,15 @@ impl Settings {
             || Status::bad_request(r#"expected at most 64 KiB of JSON such as {"gateway": "true"}"#);
         let body = Limited::new(body, MAX_BODY).collect().await.map_err(|_| invalid())?.to_bytes();
         let sent: BTreeMap<String, Option<String>> = serde_json::from_slice(&body).map_err(|_| invalid())?;
-        let changes: Result<Vec<_>, _> =
-            sent.iter().map(|(name, text)| checked(name, text.as_deref())).collect();
+        let group = |(name, text): (&String, &Option<String>)| {
+            group_of(name).filter(|group| text.is_none() && *group != AUDIT_DESTINATION)
+        };
+        let unset: Vec<&str> = sent.iter().filter_map(group).collect();
+        let changes: Result<Vec<_>, _> = sent
+            .iter()
+            .filter(|change| group(*change).is_none())
+            .map(|(name, text)| checked(name, text.as_deref()))
+            .collect();
         let changes = changes.map_err(Status::bad_request)?;
         let edit = |record: &mut Record| {
             if let Some(why) = record.older_servers() {
@@ -73,17 +85,24 @@ impl Settings {
             self.flags.with(&record.values).map(drop).map_err(|why| Status::bad_request(why.to_string()))
         };
         let record = self.change(edit).await?;
+        if !unset.is_empty() {
+            access::unset(&self.store, &unset).await?;
+        }
         tracing::info!(user, names = ?sent.keys(), "settings of the cluster were changed");
         Ok(record)
     }
 
-    fn report(&self, record: &Record) -> Value {
+    fn report(&self, record: &Record) -> anyhow::Result<Value> {
         let row = |key: &'static Key| {
             let (running, line) = (value(&self.start.running, key), self.start.lines.get(key.name));
             (key.name, json!({"value": value(&record.values, key), "running": running, "line": line}))
         };
         let settings: Value = keys(Scope::Fixed).chain(keys(Scope::Cluster)).map(row).collect();
-        json!({"settings": settings, "problems": record.problems(), "warnings": record.warnings(&self.start.lines)})
+        let access = access::read(&self.store)?;
+        let (mut problems, mut warnings) = (record.problems(), record.warnings(&self.start.lines));
+        problems.extend(access.problems(record));
+        warnings.extend(access.warning(&self.start.id));
+        Ok(json!({"settings": settings, "problems": problems, "warnings": warnings}))
     }
 }
 
@@ -101,7 +120,7 @@ impl Handler for Settings {
             Method::PATCH => self.patch(body, &user.name).await?,
             _ => return Err(Status::method_not_allowed()),
         };
-        let body = full(self.report(&record).to_string());
+        let body = full(self.report(&record).map_err(Status::internal)?.to_string());
         Response::builder().header(CONTENT_TYPE, "application/json").body(body).map_err(Status::internal)
     }
 }

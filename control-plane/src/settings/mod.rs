@@ -2,6 +2,7 @@
 
 mod handler;
 
+use crate::access::Access;
 use crate::authority::Keyring;
 use crate::flags::Serve;
 use crate::network::Network;
@@ -10,12 +11,12 @@ use crate::stored_settings::{KEY, Record, Start, Values, keys, members, read, va
 use anyhow::Context;
 use skep_base::file::{self, Durability};
 use skep_object::Status;
-use skep_registry::cache::store_status;
 use skep_settings::Scope;
-use skep_store::{Compare, KeyValue, Op, Store, Txn, TxnOutcome};
+use skep_store::{KeyValue, Store};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 /// The file in the data directory with [`Start::id`].
@@ -30,6 +31,8 @@ pub(crate) struct Settings {
     store: Store,
     flags: Serve,
     start: Start,
+    /// Whether the server had a quorum at its start.
+    has_quorum: bool,
 }
 
 /// Reads or creates the identity of a data directory.
@@ -52,15 +55,20 @@ async fn catch_up(store: &Store) {
 }
 
 impl Settings {
-    /// Applies the edits of this server's flags to the cluster, and gives `setup` the cluster's settings.
-    pub(crate) async fn open(setup: &mut Setup) -> anyhow::Result<Arc<Settings>> {
+    /// Applies the edits of this server's flags to the cluster, and gives `setup` the cluster's settings and shared flags.
+    pub(crate) async fn open(setup: &mut Setup) -> anyhow::Result<(Arc<Settings>, Option<Access>)> {
         let (store, flags) = (setup.store.clone(), setup.flags.clone());
         let has_quorum = timeout(QUORUM_WAIT, catch_up(&store)).await.is_ok();
         let (id, address) = (identity(&flags.data_dir), setup.address.to_string());
         let start = Start { id, address, lines: flags.lines(), running: Values::new() };
-        let mut this = Settings { store, flags, start };
+        let mut this = Settings { store, flags, start, has_quorum };
         let running = this.current()?.values;
-        setup.flags = this.flags.with(&running).context(
+        let (access, flags) = match this.flags.is_for_tests {
+            true => (None, this.flags.clone()),
+            false => Access::open(&this.store, &this.flags, &this.start)
+                .map(|(access, flags)| (Some(access), flags))?,
+        };
+        setup.flags = flags.with(&running).context(
             "this version cannot use a setting of the cluster: give this server a valid value, which replaces the cluster's",
         )?;
         setup.network = Network::new(&setup.flags)?;
@@ -68,6 +76,11 @@ impl Settings {
             setup.keyring =
                 Arc::new(Keyring::open(&setup.flags.data_dir.join("pki"), true, &setup.flags.own_keys)?);
         }
+        // The server's own flags were tried before it joined.
+        if let Some(own) = setup.audit.take() {
+            own.stop().await;
+        }
+        setup.audit = setup.flags.audit.start()?;
         for key in keys(Scope::Cluster) {
             let stored = value(&running, key);
             if stored != value(&this.start.lines, key) {
@@ -85,7 +98,16 @@ impl Settings {
             // With a full disk, the task goes on while the server serves deletions.
             let _ = timeout(QUORUM_WAIT, recorded).await;
         }
-        Ok(this)
+        Ok((this, access))
+    }
+
+    /// Shares this server's flags from now on. Call it when they have proved valid.
+    pub(crate) async fn share(&self, access: Access) -> JoinHandle<()> {
+        if self.has_quorum {
+            // The task repeats a failed write.
+            let _ = timeout(QUORUM_WAIT, access.publish()).await;
+        }
+        tokio::spawn(access.run())
     }
 
     async fn record_start(self: Arc<Self>) {
@@ -106,25 +128,12 @@ impl Settings {
         self.with_start(self.store.get(KEY).as_ref())
     }
 
-    /// Changes the record, again after each concurrent write.
     async fn change(&self, edit: impl Fn(&mut Record) -> Result<(), Status>) -> Result<Record, Status> {
-        loop {
-            self.store.barrier().await.map_err(store_status)?;
-            let stored = self.store.get(KEY);
-            let mut record = self.with_start(stored.as_ref()).map_err(Status::internal)?;
-            edit(&mut record)?;
-            let value = serde_json::to_vec(&record).map_err(Status::internal)?;
-            let unchanged = match stored {
-                Some(stored) if stored.value == value => return Ok(record),
-                Some(stored) => Compare::ModRevision(KEY.into(), stored.mod_revision),
-                None => Compare::Absent(KEY.into()),
-            };
-            let txn =
-                Txn { compare: vec![unchanged], ops: vec![Op::Put { key: KEY.into(), value: value.into() }] };
-            if let TxnOutcome::Committed { .. } = self.store.txn(txn).await.map_err(store_status)? {
-                return Ok(record);
-            }
-        }
+        let changed = crate::stored_settings::change(&self.store, KEY, |stored| {
+            let mut record = self.with_start(stored).map_err(Status::internal)?;
+            edit(&mut record).map(|()| record)
+        });
+        changed.await
     }
 
     /// The cluster's present values, and the flags with which a leader acts on them.

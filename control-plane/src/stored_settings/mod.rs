@@ -8,8 +8,10 @@ use anyhow::{Context, ensure};
 use record::FORMAT;
 use serde_json::Value;
 use skep_apiserver::bootstrap;
+use skep_object::Status;
+use skep_registry::cache::store_status;
 use skep_settings::Scope;
-use skep_store::{KeyValue, MemberId, Store};
+use skep_store::{Compare, KeyValue, MemberId, Op, Store, Txn, TxnOutcome};
 
 /// The key of the [`Record`].
 pub(crate) const KEY: &[u8] = b"/skep/settings";
@@ -34,6 +36,30 @@ pub(crate) fn read(store: &Store, stored: Option<&KeyValue>) -> anyhow::Result<R
         stored.map_or_else(|| Ok(Record::new(&members(store))), |stored| decode(&stored.value))?;
     record.inherit(&bootstrap::settings(store));
     Ok(record)
+}
+
+/// Replaces the value of a key by the one that `next` makes of it, again after each concurrent write.
+pub(crate) async fn change<T: serde::Serialize>(
+    store: &Store,
+    key: &'static [u8],
+    next: impl Fn(Option<&KeyValue>) -> Result<T, Status>,
+) -> Result<T, Status> {
+    loop {
+        store.barrier().await.map_err(store_status)?;
+        let stored = store.get(key);
+        let record = next(stored.as_ref())?;
+        let value = serde_json::to_vec(&record).map_err(Status::internal)?;
+        let unchanged = match stored {
+            Some(stored) if stored.value == value => return Ok(record),
+            Some(stored) => Compare::ModRevision(key.into(), stored.mod_revision),
+            None => Compare::Absent(key.into()),
+        };
+        let txn =
+            Txn { compare: vec![unchanged], ops: vec![Op::Put { key: key.into(), value: value.into() }] };
+        if let TxnOutcome::Committed { .. } = store.txn(txn).await.map_err(store_status)? {
+            return Ok(record);
+        }
+    }
 }
 
 /// The settings of a restored cluster, and those that its servers had alike.

@@ -1,7 +1,9 @@
 //! Real servers on the loopback interface, without agents.
 
+mod access;
 mod import;
 mod manifests;
+mod mistakes;
 mod rejoin;
 mod rotation;
 mod settings;

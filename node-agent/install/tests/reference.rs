@@ -23,6 +23,7 @@ fn row(key: &Key) -> [String; 5] {
         Scope::Fixed => "the cluster, at `skep init`",
         Scope::Cluster if key.is_live => "the cluster, at once",
         Scope::Cluster => "the cluster",
+        Scope::Shared => "the cluster, from a server",
         Scope::Alike => "all servers alike",
         Scope::Server => "the server",
         Scope::Inherited | Scope::Machine => "each machine",

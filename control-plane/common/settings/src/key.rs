@@ -35,6 +35,8 @@ pub enum Scope {
     Fixed,
     /// The cluster: `skep settings` changes the value for all servers. Such a value must not be a secret.
     Cluster,
+    /// The cluster, which gets the value from the flag of a server, with the content of its file. See [`crate::shared`].
+    Shared,
     /// Each server, because the value depends on its files or its network. A difference between servers is a problem.
     Alike,
     /// A single server.

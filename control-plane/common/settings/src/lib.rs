@@ -21,6 +21,7 @@ pub mod import;
 mod key;
 mod kind;
 pub mod pod_network;
+pub mod shared;
 pub mod snapshot;
 mod table;
 pub mod value;

@@ -17,6 +17,11 @@ const fn cluster(name: &'static str, kind: Kind) -> Key {
     Key::new(name, kind, Scope::Cluster).passed_to(&[Server])
 }
 
+/// A flag that decides on access, which the servers share.
+const fn shared(name: &'static str, kind: Kind) -> Key {
+    Key::new(name, kind, Scope::Shared).passed_to(&[Server])
+}
+
 /// A flag that all servers need alike.
 const fn alike(name: &'static str, kind: Kind) -> Key {
     Key::new(name, kind, Scope::Alike).passed_to(&[Server])
@@ -95,7 +100,7 @@ pub const KEYS: &[Key] = &[
         "The only cipher suites of the API for TLS 1.2, by their names in kube-apiserver; weak ones are \
          never offered",
     ),
-    alike("client-ca-file", Kind::File)
+    shared("client-ca-file", Kind::File)
         .help("Further CAs, in PEM, whose client certificates name any user and group; read at the start"),
     fixed("cluster-cidr", Kind::Ranges)
         .also_flag_of(&[Agent])
@@ -206,12 +211,12 @@ pub const KEYS: &[Key] = &[
     cluster("disable-admission-plugins", Kind::JoinedOrNone)
         .value("LIST")
         .help("Admission plugins to disable, by their names in kube-apiserver, such as ServiceAccount"),
-    alike("admission-control-config-file", Kind::File).help(
+    shared("admission-control-config-file", Kind::File).help(
         "File with an AdmissionConfiguration for PodSecurity and EventRateLimit; read at the start",
     ),
     cluster("external-ip-ranges", Kind::JoinedOrNone).value("LIST").help(
-        "CIDRs from which Services may take new externalIPs; empty for none. Default: any address; the \
-         hardening levels basic and cis set it to none",
+        "CIDRs from which Services may take new externalIPs; 0.0.0.0/0 and ::/0 for any address. \
+         Default: none",
     ),
     cluster("pod-security-default", Kind::Choice(&["privileged", "baseline", "restricted"]))
         .value("LEVEL")
@@ -224,7 +229,7 @@ pub const KEYS: &[Key] = &[
         .value("LIST")
         .default("kube-system")
         .help("Namespaces to which --pod-security-default does not apply"),
-    alike("anonymous-paths", Kind::JoinedOrNone).value("LIST").help(
+    shared("anonymous-paths", Kind::JoinedOrNone).value("LIST").help(
         "The only paths that anonymous requests may use, unless --authentication-config configures \
          anonymous requests; empty for none. Default: all paths that RBAC allows",
     ),
@@ -237,20 +242,20 @@ pub const KEYS: &[Key] = &[
     cluster("service-account-jwks-uri", Kind::Text)
         .value("URL")
         .help("Public address of the tokens' keys, for the discovery document; default: the server's own"),
-    alike("service-account-signing-key-file", Kind::File).help(
+    shared("service-account-signing-key-file", Kind::File).help(
         "Private key in PEM that signs tokens instead of the cluster's own: RSA for RS256, or P-256 for ES256",
     ),
-    alike("service-account-key-file", Kind::File)
+    shared("service-account-key-file", Kind::File)
         .help("Further public keys or certificates in PEM whose tokens are accepted, such as a former signing key"),
     cluster("service-account-extend-token-expiration", SWITCH).default("true").help(
         "Make the tokens of pods valid for a year instead of an hour, for programs that never reload \
          their token",
     ),
-    alike("authentication-config", Kind::File).help(
+    shared("authentication-config", Kind::File).help(
         "File with an AuthenticationConfiguration: issuers of ID tokens, and paths for anonymous \
          requests. Changes apply within seconds",
     ),
-    alike("authorization-config", Kind::File).help(
+    shared("authorization-config", Kind::File).help(
         "File with an AuthorizationConfiguration: the order of the authorizers Node, RBAC and Webhook. \
          Changes apply within seconds",
     ),
@@ -297,7 +302,7 @@ pub const KEYS: &[Key] = &[
     alike("manifests-prune", SWITCH)
         .default("false")
         .help("Delete objects that manifests-dir has created when they are removed from it, except namespaces, CustomResourceDefinitions, claims and volumes"),
-    server("audit-policy-file", Kind::File).help(
+    shared("audit-policy-file", Kind::File).help(
         "Audit policy: which requests are recorded, and in how much detail; reloaded when it changes. \
          Without it, no request is recorded",
     ),
@@ -369,12 +374,11 @@ pub const KEYS: &[Key] = &[
     ),
     agent("allow-any-source", Kind::Choice(&["all-namespaces", "labelled-namespaces"]))
         .value("WHERE")
-        .default("all-namespaces")
+        .default("labelled-namespaces")
         .help(
             "Where pods with the annotation skep.dev/allow-any-source may send from any source address: \
              \"all-namespaces\", or \"labelled-namespaces\", which have the label \
-             skep.dev/allow-any-source=true. The hardening levels basic and cis set \
-             \"labelled-namespaces\"",
+             skep.dev/allow-any-source=true",
         ),
     agent("request-metrics", SWITCH).default("false").help(
         "Count the HTTP, gRPC, PostgreSQL, MySQL and Redis requests that all pods serve. The annotation \
@@ -396,10 +400,9 @@ pub const KEYS: &[Key] = &[
         "Let the OOM killer kill single processes of a container instead of all, which restarts the \
          container. With cgroup v1 it always kills single processes",
     ),
-    agent("swap-behavior", Kind::Choice(&["NoSwap", "LimitedSwap"])).value("BEHAVIOR").help(
+    agent("swap-behavior", Kind::Choice(&["NoSwap", "LimitedSwap"])).value("BEHAVIOR").default("NoSwap").help(
         "Which containers may use swap: none with \"NoSwap\"; containers of Burstable pods, in \
-         proportion to their memory request, with \"LimitedSwap\". Needs cgroup v2. Default: \
-         containers without a memory limit",
+         proportion to their memory request, with \"LimitedSwap\". Needs cgroup v2",
     ),
     agent("max-container-restart-period", Kind::Duration)
         .default("5m")
@@ -427,10 +430,10 @@ pub const KEYS: &[Key] = &[
         "UDP port of the VXLAN or WireGuard tunnel; must be the same on all nodes. Docker Swarm and some \
          CNI plugins also use the default port",
     ),
-    agent("tunnel-senders", Kind::Choice(&["any", "nodes"])).value("WHO").default("any").help(
+    agent("tunnel-senders", Kind::Choice(&["any", "nodes"])).value("WHO").help(
         "Who may send packets into the VXLAN tunnel: \"any\" machine, or only the addresses of \
          \"nodes\"; pods never may. With \"nodes\", pods also cannot send to --tunnel-port outside the \
-         cluster",
+         cluster. Default: \"nodes\"; a running tunnel is restricted once no node is lost by that",
     ),
     inherited("pod-encryption", Kind::Choice(&["off", "wireguard"])).value("MODE").default("off").help(
         "Encryption of pod traffic between nodes: \"wireguard\" replaces direct routes and VXLAN by the \
@@ -443,7 +446,7 @@ pub const KEYS: &[Key] = &[
     agent("host-routing", Kind::Choice(&["auto", "ebpf", "kernel"])).value("MODE").default("auto").help(
         "Who forwards packets between pods and the node's other interfaces: \"ebpf\", past netfilter \
          and IPsec policies; \"kernel\", through them; \"auto\" uses the kernel where the host has rules \
-         that may apply to these packets, except a firewall that refuses to forward",
+         that may apply to these packets, except a firewall that only refuses to forward",
     ),
     agent("xdp", Kind::Choice(&["off", "auto", "always"])).value("MODE").default("off").help(
         "Forward Service traffic for other nodes in the uplink's driver (XDP): \"off\"; \"auto\", if \

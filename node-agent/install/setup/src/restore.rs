@@ -301,7 +301,7 @@ mod tests {
             ("service-node-port-range", "20000-20099"),
         ];
         let mut restored = restored(&[], false);
-        let others = [("authorization-config", "set"), ("anonymous-paths", "/livez"), ("scheduler", "false")];
+        let others = [("scheduler-config", "set"), ("anonymous-paths", "/livez"), ("scheduler", "false")];
         restored
             .settings
             .extend(kept.into_iter().chain(others).map(|(name, value)| (name.into(), value.into())));
@@ -310,7 +310,7 @@ mod tests {
         let adopted = restored.adopted(&own, "").unwrap();
         assert_eq!(kept.map(|(name, _)| adopted.text(name).unwrap()), kept.map(|(_, value)| value));
         assert_eq!(others.map(|(name, _)| adopted.text(name)), [None, None, None]);
-        assert!(restored.lacking(&adopted).unwrap().contains("had api-address, authorization-config:"));
+        assert!(restored.lacking(&adopted).unwrap().contains("had api-address, scheduler-config:"));
     }
 
     #[test]
