@@ -166,7 +166,9 @@ pub fn adopted_api_address(paths: &Paths, settings: &Settings, cluster: &Cluster
 /// Prints problems; fails when one of them is an error.
 pub fn report(problems: &[Problem]) -> Result<()> {
     let of = |severity| problems.iter().filter(move |problem| problem.severity == severity);
-    of(Severity::Warning).chain(of(Severity::Doubt)).for_each(|problem| terminal::report("warning", &problem.message));
+    of(Severity::Warning)
+        .chain(of(Severity::Doubt))
+        .for_each(|problem| terminal::report("warning", &problem.message));
     of(Severity::Error).for_each(|problem| terminal::report("error", &problem.message));
     match of(Severity::Error).count() {
         0 => Ok(()),
