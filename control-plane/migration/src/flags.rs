@@ -122,7 +122,7 @@ impl Flags {
     pub(crate) fn settings(&self, options: &Options, report: &mut Report) -> Settings {
         let mut carried = BTreeMap::new();
         for (origin, translation) in &self.translations {
-            for Finding { key, verdict } in translation.findings() {
+            for Finding { key, verdict, .. } in translation.findings() {
                 match verdict {
                     Verdict::Refused(why) => {
                         report.problem(&format!("{key} is not carried over: {why}."), origin)

@@ -5,6 +5,8 @@
 
 mod gates;
 mod keys;
+pub mod replaced;
+mod restrictions;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -26,6 +28,9 @@ pub const K3S_SHORT: [(char, &str); 8] = [
     ('t', "token"),
     ('v', "v"),
 ];
+
+/// How the keys end whose values add up, although no setting takes them.
+const ADDING: [&str; 3] = ["feature-gates", "featureGates", "runtime-config"];
 
 /// A program of Kubernetes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,6 +70,8 @@ pub struct Finding {
     pub key: String,
     /// What Skep does with it.
     pub verdict: Verdict,
+    /// The section and the name by which the table has judged it.
+    row: String,
 }
 
 /// The findings for the keys of one cluster or node, in their order.
@@ -170,7 +177,7 @@ impl Translation {
     /// A line for each refused key.
     pub fn differences(&self) -> Result<Vec<String>, String> {
         let (mut differences, mut refused) = (Vec::new(), Vec::new());
-        for Finding { key, verdict } in &self.findings {
+        for Finding { key, verdict, .. } in &self.findings {
             let (lines, text): (&mut Vec<String>, _) = match verdict {
                 Verdict::Differs(text) => (&mut differences, text),
                 Verdict::Refused(text) => (&mut refused, text),
@@ -186,8 +193,9 @@ impl Translation {
 
     fn judge(&mut self, key: &str, section: &str, name: &str, value: &str) {
         if value.is_empty() {
-            return self.add(key, Verdict::Harmless);
+            return self.add(key, "", vec![Verdict::Harmless]);
         }
+        let (value, own) = (table::spelled(section, name, value), format!("{section} {name}"));
         if section == "k3s" {
             self.of_k3s.insert(name.to_owned(), value.to_owned());
         }
@@ -197,8 +205,13 @@ impl Translation {
             if section == "KubeletConfiguration" {
                 return self.judge(key, "kubelet", &skep_object::names::separate_words(name, '-'), value);
             }
-            return self.add(key, set(if is_program || section == "k3s" { name } else { "" }, value));
+            return self.add(
+                key,
+                &own,
+                vec![set(if is_program || section == "k3s" { name } else { "" }, value)],
+            );
         };
+        let mut verdicts = Vec::new();
         for &(verb, argument) in &row.actions {
             match verb {
                 "as" => {
@@ -212,15 +225,27 @@ impl Translation {
                     let name = name.trim_start_matches('-');
                     self.judge(&format!("{argument} --{name}"), argument, name, value);
                 }
-                _ => self.add(key, verdict(verb, argument, if rest.is_empty() { name } else { rest }, value)),
+                _ => verdicts.push(verdict(verb, argument, if rest.is_empty() { name } else { rest }, value)),
             }
         }
+        self.add(key, &own, verdicts);
     }
 
-    fn add(&mut self, key: &str, verdict: Verdict) {
-        let finding = Finding { key: key.to_owned(), verdict };
-        if self.findings.last() != Some(&finding) {
-            self.findings.push(finding);
+    /// Adds the verdicts for a key. They replace those of its earlier values, unless the values add up.
+    fn add(&mut self, key: &str, row: &str, verdicts: Vec<Verdict>) {
+        let is_list = |verdict: &Verdict| matches!(verdict, Verdict::Honoured { setting, .. } if skep_settings::find(setting).is_some_and(|key| key.kind.takes_several()));
+        let adds_up = verdicts.is_empty()
+            || row.is_empty()
+            || verdicts.iter().any(is_list)
+            || ADDING.iter().any(|end| row.ends_with(end));
+        if !adds_up {
+            self.findings.retain(|earlier| earlier.row != row);
+        }
+        for verdict in verdicts {
+            let finding = Finding { key: key.to_owned(), verdict, row: row.to_owned() };
+            if self.findings.last() != Some(&finding) {
+                self.findings.push(finding);
+            }
         }
     }
 }
@@ -243,6 +268,9 @@ fn verdict(verb: &str, argument: &str, name: &str, value: &str) -> Verdict {
             "Skep needs IPv4 as the first family: name an IPv4 range first; in kind, use `ipFamily: ipv4` or `dual`".to_owned(),
         ),
         "ranges" => set(argument, value),
+        "schedule" => restrictions::schedule(argument, value),
+        "lasts" => restrictions::lifetime(argument, value),
+        "ciphers" => restrictions::ciphers(value),
         "thresholds" => {
             // kind turns those of the disk off, and means the one of the memory to stay.
             let is_on = |one: &&str| !one.ends_with("=0%");

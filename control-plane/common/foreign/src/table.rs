@@ -27,6 +27,19 @@ pub(crate) static ROWS: LazyLock<Vec<Row>> = LazyLock::new(|| {
     rows
 });
 
+/// The value of a switch as the table writes it, and other values as they are.
+pub(crate) fn spelled<'a>(section: &str, name: &str, value: &'a str) -> &'a str {
+    let mut patterns = ROWS.iter().filter(|row| row.section == section).flat_map(|row| &row.patterns);
+    if !patterns.any(|pattern| matches!(pattern.strip_prefix(name), Some("=true" | "=false"))) {
+        return value;
+    }
+    match value.to_ascii_lowercase().as_str() {
+        "1" | "t" | "true" | "y" | "yes" | "on" => "true",
+        "0" | "f" | "false" | "n" | "no" | "off" => "false",
+        _ => value,
+    }
+}
+
 /// The first row of a section for a key, and the part of the name that a `*` stands for.
 pub(crate) fn find<'a>(section: &str, name: &'a str, value: &str) -> Option<(&'static Row, &'a str)> {
     let rest = |pattern: &&str| {

@@ -30,10 +30,13 @@ fn each_row_has_valid_actions_and_can_be_reached() {
     for row in table::ROWS.iter() {
         for &(verb, argument) in &row.actions {
             let is_valid = match (verb, argument.split_once('=')) {
-                ("harmless" | "pass" | "gates" | "versions", _) => argument.is_empty(),
+                ("lasts", _) => skep_object::duration::parse(argument).is_ok(),
+                ("harmless" | "pass" | "gates" | "versions" | "ciphers", _) => argument.is_empty(),
                 ("note" | "refuse", _) => argument.contains(' '),
                 ("set", Some((name, value))) => matches!(set(name, value), Verdict::Honoured { .. }),
-                ("set" | "ranges" | "thresholds", None) => skep_settings::find(argument).is_some(),
+                ("set" | "ranges" | "thresholds" | "schedule", None) => {
+                    skep_settings::find(argument).is_some()
+                }
                 ("rest" | "each" | "flag", _) => is_section(argument),
                 ("as", _) => argument.split_once(' ').is_some_and(|(section, name)| {
                     table::find(section, name, "x").is_some() || skep_settings::find(name).is_some()
@@ -160,4 +163,108 @@ fn documents_become_settings_with_the_paths_of_the_machine() {
     assert!(
         of_document(&open).unwrap_err().starts_with("KubeletConfiguration authorization.mode: the agent")
     );
+}
+
+#[test]
+fn the_last_value_counts_and_switches_are_read_as_in_go() {
+    for (line, expected) in [
+        ("--flannel-backend=none --flannel-backend=vxlan", ""),
+        ("--disable-kube-proxy --disable-kube-proxy=false", ""),
+        ("--disable-kube-proxy=False --disable-scheduler=0 --docker=f", ""),
+        ("--disable-kube-proxy=0 --disable-kube-proxy=T", "service-proxy=off"),
+        ("--kubelet-arg=read-only-port=1 --kubelet-arg=read-only-port=0 --kubelet-arg=anonymous-auth=0", ""),
+        (
+            "--etcd-snapshot-retention=0 --etcd-disable-snapshots=1",
+            "snapshot-interval=0 snapshot-retention=0",
+        ),
+    ] {
+        assert_eq!(of_k3s(line).as_deref(), Ok(expected), "{line}");
+    }
+    assert!(
+        of_k3s("--kubelet-arg=feature-gates=AllAlpha=true --kubelet-arg=feature-gates=AllAlpha=false")
+            .is_err()
+    );
+}
+
+#[test]
+fn restrictions_are_honoured_or_refused() {
+    for flag in [
+        "kube-proxy-arg=nodeport-addresses=10.0.0.0/8",
+        "kube-proxy-arg=healthz-bind-address=127.0.0.1",
+        "kube-apiserver-arg=tls-min-version=VersionTLS13",
+        "kube-apiserver-arg=enable-bootstrap-token-auth=false",
+        "kube-controller-manager-arg=cluster-signing-duration=24h",
+        "kubelet-arg=address=192.0.2.1",
+        "kubelet-arg=tls-cipher-suites=TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384",
+        "disable-default-registry-endpoint",
+    ] {
+        assert!(of_k3s(&format!("--{flag}")).is_err(), "{flag}");
+    }
+    let lenient =
+        "--kubelet-arg=address=0.0.0.0 --kube-controller-manager-arg=cluster-signing-duration=8760h0m0s";
+    assert_eq!(of_k3s(lenient).as_deref(), Ok(""));
+    for (cron, interval) in [
+        ("0 */6 * * *", Some("6h")),
+        ("*/10 * * * *", Some("10m")),
+        ("30 2 * * *", Some("24h")),
+        ("0 * * * *", Some("1h")),
+        ("0 */0 * * *", None),
+        ("0 1,2 * * *", None),
+        ("0 0 * * 0", None),
+    ] {
+        let mut translation = Translation::default();
+        translation.k3s_flag("etcd-snapshot-schedule-cron", cron);
+        assert_eq!(
+            outcome(&translation).ok(),
+            interval.map(|text| format!("snapshot-interval={text}")),
+            "{cron}"
+        );
+    }
+}
+
+/// A new row that lets such a key pass needs a reason here.
+#[test]
+fn no_key_about_access_or_data_is_dropped_without_a_reason() {
+    const WORDS: &str = "address admission audit auth cipher duration encrypt policy registry retention snapshot tls validity";
+    // These programs have no port in Skep, and call the API within its process.
+    const WITHOUT_PORT: [&str; 3] = ["etcd", "kube-controller-manager", "kube-scheduler"];
+    const REASONS: [(&str, &str); 5] = [
+        (
+            "Skep is at least as strict",
+            "kubelet:healthz-bind-address kube-proxy:metrics-bind-address KubeProxyConfiguration:metricsBindAddress \
+             k3s:apiserver-bind-address k3s:disable-network-policy k3s:embedded-registry k3s:secrets-encryption \
+             k3s:secrets-encryption-provider k3s:tls-san-security kube-apiserver:enable-bootstrap-token-auth",
+        ),
+        (
+            "it is the node's own address, which the node finds itself",
+            "kube-proxy:bind-address KubeProxyConfiguration:bindAddress* kubeadm:localAPIEndpoint.advertiseAddress",
+        ),
+        (
+            "Skep makes these keys itself",
+            "kubelet:tls-cert-file kubelet:tls-private-key-file KubeletConfiguration:serverTLSBootstrap kubeadm:encryptionAlgorithm \
+             k3s:kine-tls",
+        ),
+        (
+            "earlier rows or the node image act on it",
+            "KubeletConfiguration:authentication.* KubeletConfiguration:authorization.* k3s:private-registry",
+        ),
+        (
+            "it only tunes or names something",
+            "kube-apiserver:audit-log-batch-* kube-apiserver:audit-log-version kube-apiserver:audit-webhook-version \
+             k3s:etcd-disable-snapshots k3s:etcd-snapshot-compress k3s:etcd-snapshot-name k3s:etcd-snapshot-reconcile-interval \
+             k3s:snapshotter k3s:system-default-registry k3s:airgap-extra-registry add-on:network-policy \
+             kubelet:registry-burst kubelet:registry-qps KubeletConfiguration:registryPullQPS",
+        ),
+    ];
+    let passes = |row: &&table::Row| row.actions.iter().all(|(verb, _)| ["harmless", "note"].contains(verb));
+    let rows = table::ROWS.iter().filter(passes).filter(|row| !WITHOUT_PORT.contains(&row.section));
+    let dropped = rows.flat_map(|row| {
+        // A pattern with a value lets only that value pass.
+        let is_about_it = |name: &&&str| {
+            !name.contains('=') && WORDS.split(' ').any(|word| name.to_lowercase().contains(word))
+        };
+        row.patterns.iter().filter(is_about_it).map(|name| format!("{}:{name}", row.section))
+    });
+    let explained = REASONS.iter().flat_map(|(_, keys)| keys.split(' ')).map(str::to_owned);
+    assert_eq!(dropped.collect::<BTreeSet<_>>(), explained.collect());
 }
