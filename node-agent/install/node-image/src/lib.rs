@@ -75,7 +75,7 @@ pub fn run(paths: &Paths, start: Option<Start>) -> Result<()> {
     }
     ensure!(!control::is_served(), "this container runs a node already: see `skep status`");
     match &start {
-        Some(Start::Server(flags)) if !flags.wants_node(paths) => prepare::for_server(paths)?,
+        Some(Start::Server(flags)) if !flags.wants_node(paths)? => prepare::for_server(paths)?,
         _ => prepare::container(paths)?,
     }
     let _lock = k3s::volume::adopt(paths, matches!(start, Some(Start::Agent(_) | Start::Join { .. })))?;

@@ -3,7 +3,10 @@
 use crate::setup;
 use anyhow::{Context, Result};
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
+use serde_saphyr::DuplicateKeyPolicy;
 use skep_foreign::{K3S_SHORT, Translation, plain};
 use skep_host::entries;
 use skep_machine::settings::find;
@@ -11,6 +14,9 @@ use skep_machine::{Paths, Settings, text};
 use skep_setup::flags::AllSettings;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+
+/// The folder with further configuration of the kubelet.
+const KUBELET_FOLDER: &str = "/var/lib/rancher/k3s/agent/etc/kubelet.conf.d";
 
 /// The flags of k3s, and Skep's settings.
 #[derive(Debug, Default)]
@@ -77,6 +83,12 @@ impl Flags {
         variables.for_each(|(name, value)| translation.k3s_variable(&name, &value));
         let named = self.after(translation.clone()).k3s_value("config").map(|file| paths.at(file));
         let file = named.clone().unwrap_or_else(|| paths.at("/etc/rancher/k3s/config.yaml"));
+        for file in files_in(&paths.at(KUBELET_FOLDER), &["conf"]) {
+            // k3s writes this one itself.
+            if !file.ends_with("00-k3s-defaults.conf") {
+                translation.document(&parse::<Value>(&file)?);
+            }
+        }
         for (name, values) in configuration(&file, named.is_some())? {
             values.iter().for_each(|(file, value)| translation.k3s_key(file, &name, value));
         }
@@ -84,10 +96,11 @@ impl Flags {
     }
 
     /// Whether a server is to be a node, too.
-    pub(crate) fn wants_node(&self, paths: &Paths) -> bool {
-        !self
-            .translate(paths, variables())
-            .is_ok_and(|all| all.k3s_value("disable-agent").is_some_and(|value| value != "false"))
+    pub(crate) fn wants_node(&self, paths: &Paths) -> Result<bool> {
+        Ok(self
+            .translate(paths, variables())?
+            .k3s_value("disable-agent")
+            .is_none_or(|value| value == "false"))
     }
 }
 
@@ -123,18 +136,43 @@ impl Inputs {
     }
 }
 
+/// The files of a folder that have one of these extensions, in order.
+fn files_in(dir: &Path, extensions: &[&str]) -> Vec<PathBuf> {
+    let mut files: Vec<_> = entries::paths(dir).collect();
+    files.retain(|file| {
+        file.extension().is_some_and(|end| extensions.iter().any(|one| end.eq_ignore_ascii_case(one)))
+    });
+    files.sort();
+    files
+}
+
+/// Reads a file in which the last one of repeated keys counts.
+fn parse<T: DeserializeOwned>(file: &Path) -> Result<T> {
+    // The parser's own messages quote the line, which may have the token.
+    let parsed = skep_client::text::parse_with(&text::read(file)?, DuplicateKeyPolicy::LastWins);
+    parsed.map_err(anyhow::Error::msg).with_context(|| format!("correct {}", file.display()))
+}
+
+/// The keys whose digits must stay as they are written.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+struct Texts {
+    token: Option<String>,
+    agent_token: Option<String>,
+}
+
 /// The keys of a file and of those in `FILE.d`, each value with its file. A later file replaces the values of a key, or adds to them with `KEY+`.
 fn configuration(file: &Path, must_exist: bool) -> Result<BTreeMap<String, Vec<(PathBuf, String)>>> {
-    let mut more: Vec<_> = entries::paths(&file.with_added_extension("d")).collect();
-    more.retain(|file| file.extension().is_some_and(|end| end == "yaml" || end == "yml"));
-    more.sort();
+    let more = files_in(&file.with_added_extension("d"), &["yaml", "yml"]);
     let first = Some(file.to_owned()).filter(|file| file.exists() || (must_exist && more.is_empty()));
     let mut all = BTreeMap::<String, Vec<_>>::new();
     for file in first.into_iter().chain(more) {
-        // The parser's own messages quote the line, which may have the token.
-        let keys = skep_client::text::parse::<Option<BTreeMap<String, Value>>>(&text::read(&file)?);
-        let keys = keys.map_err(anyhow::Error::msg).with_context(|| format!("correct {}", file.display()))?;
-        for (name, value) in keys.into_iter().flatten() {
+        let mut keys = parse::<Option<BTreeMap<String, Value>>>(&file)?.unwrap_or_default();
+        let Texts { token, agent_token } = parse::<Option<Texts>>(&file)?.unwrap_or_default();
+        for (name, text) in [("token", token), ("agent-token", agent_token)] {
+            keys.extend(text.map(|text| (name.to_owned(), text.into())));
+        }
+        for (name, value) in keys {
             let values = all.entry(name.trim_end_matches('+').to_owned()).or_default();
             values.retain(|_| name.ends_with('+'));
             values.extend(
@@ -213,5 +251,41 @@ mod tests {
             let error = read("", &[], &[("/etc/rancher/k3s/config.yaml", text)]).err().unwrap();
             assert!(error.contains(cause) && !error.contains("secret"), "{error}");
         }
+    }
+
+    #[test]
+    fn files_are_read_as_k3s_reads_them() {
+        let kubelet = |name: &str| format!("{KUBELET_FOLDER}/{name}");
+        let files = [
+            (
+                "/etc/rancher/k3s/config.yaml",
+                "flannel-backend: none\ndisable-kube-proxy: true\nnode-name: a\nnode-name: b\n",
+            ),
+            ("/etc/rancher/k3s/config.yaml.d/3.YAML", "disable: [traefik]\n"),
+            (&kubelet("00-k3s-defaults.conf"), "kind: KubeletConfiguration\nreadOnlyPort: 1\n"),
+            (&kubelet("10.conf"), "kind: KubeletConfiguration\nmaxPods: 7\n"),
+        ];
+        let inputs = read("--flannel-backend=vxlan --disable-kube-proxy=0", &[], &files).unwrap();
+        assert_eq!(inputs.defaults.to_yaml(), "gateway: \"false\"\nmax-pods: \"7\"\nnode-name: \"b\"\n");
+    }
+
+    #[test]
+    fn a_token_of_digits_keeps_its_text() {
+        for digits in ["0123456", "12345678901234567890123", "1e3"] {
+            let text = format!("token: a\ntoken: {digits}\nagent-token: {digits}\n");
+            let inputs = read("", &[], &[("/etc/rancher/k3s/config.yaml", &text)]).unwrap();
+            assert_eq!(
+                ["token", "agent-token"].map(|name| inputs.translation.k3s_value(name)),
+                [Some(digits); 2]
+            );
+        }
+    }
+
+    #[test]
+    fn an_error_in_the_file_does_not_ask_for_a_node() {
+        let root = tempfile::tempdir().unwrap();
+        let paths = Paths::below(root.path());
+        files::replace(&paths.at("/etc/rancher/k3s/config.yaml"), b"a: [", 0o600).unwrap();
+        assert!(Flags::default().wants_node(&paths).unwrap_err().to_string().contains("config.yaml"));
     }
 }

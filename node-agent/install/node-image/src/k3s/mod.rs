@@ -83,12 +83,13 @@ pub(super) fn server(paths: &Paths, flags: &Flags) -> Result<()> {
         "a server cannot join another one by K3S_URL or --server: make this container an `agent`, or give it the arguments that \
          `skep token create --server --print-join-command` prints on the first server"
     );
-    let token = token::of_server(paths, &translation)?;
+    let [token, own_token] = token::of_server(paths, &translation)?;
     if paths.without_node().exists() {
         setup::init_server(paths, &token)?;
     } else {
         setup::init(paths, Settings::default(), &[], Some((token, SignedDuration::ZERO)))?;
     }
+    skep_setup::token::replace(&api::administrator(paths)?, &own_token, SignedDuration::ZERO)?;
     let kubeconfig = kubeconfigs::of_administrator(paths, None)?;
     for file in translation.k3s_value("write-kubeconfig").into_iter().chain([KUBECONFIG]) {
         files::replace(&paths.at(file), kubeconfig.as_bytes(), mode)?;
@@ -104,7 +105,8 @@ pub(super) fn server(paths: &Paths, flags: &Flags) -> Result<()> {
         create(paths, "/apis/storage.k8s.io/v1/storageclasses", &class)?;
     }
     if settings.text_or_default("gateway") == "true" {
-        let class = json!({"metadata": {"name": "traefik"}, "spec": {"controller": "skep.dev/gateway"}});
+        let metadata = json!({"name": "traefik", "annotations": {"gateway.skep.dev/shared-address": "true"}});
+        let class = json!({"metadata": metadata, "spec": {"controller": "skep.dev/gateway"}});
         create(paths, "/apis/networking.k8s.io/v1/ingressclasses", &class)?;
         println!("Skep's gateway serves the Ingresses in place of Traefik; --disable=traefik turns it off.");
     }
@@ -135,13 +137,14 @@ pub(super) fn agent(paths: &Paths, flags: &Flags) -> Result<()> {
         .context("an agent needs its server: set K3S_URL, such as https://server:6443")?;
     let mut address =
         parse_address(url).map_err(|error| anyhow!("K3S_URL must begin with https://: {error}"))?;
-    let token = token::of_agent(paths, &translation)?;
+    let tokens = token::of_agent(paths, &translation)?;
     setup::await_server(&address)?;
     // A server replaces its token at the end of its start. A node that it still accepts needs none.
-    let is_accepted = || servers::any_answers(paths) || discovery::accepts(&address, &token);
-    api::wait("the server", Duration::from_secs(60), || {
-        is_accepted()
-            .then_some(())
+    let accepted = || tokens.iter().find(|token| discovery::accepts(&address, token));
+    let token = api::wait("the server", Duration::from_secs(60), || {
+        accepted()
+            .or_else(|| tokens.first().filter(|_| servers::any_answers(paths)))
+            .cloned()
             .ok_or("its K3S_TOKEN differs from this container's: give both the same".to_owned())
     })?;
     // A server cannot know its aliases in the engine's network, so its certificate may lack this one.
