@@ -14,6 +14,23 @@ fn key(token: &str) -> Vec<u8> {
     digest(&SHA256, token.as_bytes()).as_ref().to_vec()
 }
 
+/// The fields of a line, if Go's `encoding/csv` accepts it: quotes enclose a whole field, and are doubled within it.
+fn fields(line: &str) -> Option<Vec<String>> {
+    let mut is_quoted = false;
+    let fields = line.split(|c| {
+        is_quoted ^= c == '"';
+        c == ',' && !is_quoted
+    });
+    let unquoted = |field: &str| match field.strip_prefix('"') {
+        Some(rest) => {
+            let inner = rest.strip_suffix('"').filter(|inner| !inner.replace("\"\"", "").contains('"'));
+            inner.map(|inner| inner.replace("\"\"", "\""))
+        }
+        None => (!field.contains('"')).then(|| field.to_owned()),
+    };
+    fields.map(unquoted).collect()
+}
+
 impl TokenFile {
     pub(super) fn open(path: &Path) -> Result<Self, String> {
         let text = skep_client::text::read(path).map_err(|why| why.to_string());
@@ -23,19 +40,18 @@ impl TokenFile {
 
     fn parse(text: &str) -> Result<Self, String> {
         let entry = |(index, line): (usize, &str)| {
-            let mut is_quoted = false;
-            let fields = line.split(|c| {
-                is_quoted ^= c == '"';
-                c == ',' && !is_quoted
-            });
-            let fields: Vec<&str> = fields.map(|field| field.trim_matches('"')).collect();
-            let ([token, name, uid, rest @ ..], false) = (&fields[..], is_quoted) else {
+            let fields = fields(line).unwrap_or_default();
+            let [token, name, uid, rest @ ..] = &fields[..] else {
                 // The line may have a secret.
-                return Err(format!("write line {} as TOKEN,USER,UID,\"GROUP,GROUP\"", index + 1));
+                return Err(format!(
+                    "write line {} as TOKEN,USER,UID,\"GROUP,GROUP\", without spaces beside the quotes",
+                    index + 1
+                ));
             };
             let groups =
                 rest.iter().take(1).flat_map(|list| list.split(',')).filter(|group| !group.is_empty());
-            let (name, uid, groups) = ((*name).into(), (*uid).into(), groups.map(Into::into).collect());
+            let (name, uid, groups) =
+                (name.as_str().into(), uid.as_str().into(), groups.map(Into::into).collect());
             Ok((key(token), with_authenticated_group(UserInfo { name, uid, groups, ..UserInfo::default() })))
         };
         let lines = text.lines().enumerate().filter(|(_, line)| !line.trim().is_empty());
@@ -61,8 +77,9 @@ mod tests {
         assert_eq!(user("one").unwrap(), r#"ann 3 ["a", "b", "system:authenticated"]"#);
         assert_eq!(user("two").unwrap(), r#"bob  ["system:authenticated"]"#);
         assert_eq!(["", "on", "one,", "ann"].map(user), [None, None, None, None]);
-        for wrong in ["a,b,c\nsecret,ann", "a,b,c\nsecret,ann,1,\"a"] {
-            let error = TokenFile::parse(wrong).err().unwrap();
+        assert_eq!(fields(r#""a""b","",c d"#).unwrap(), ["a\"b", "", "c d"]);
+        for wrong in ["ann", r#"ann,1,"a"#, r#"ann,1,"a,b" "#, r#" ann, 1, "a,b""#, r#"ann,1,"a"b"c""#] {
+            let error = TokenFile::parse(&format!("a,b,c\nsecret,{wrong}")).err().unwrap();
             assert!(error.contains("line 2") && !error.contains("secret"), "{error}");
         }
     }
