@@ -45,8 +45,8 @@ pub struct Options {
     pub store_settings: fn(BTreeMap<String, String>) -> Result<Record>,
 }
 
-/// Reads a cluster, and writes a snapshot of it to `output` if there is one. `progress` gets the resource that is being read, and the number
-/// of objects so far.
+/// Reads a cluster, and writes a snapshot of it to `output` if there is one, unless the report has a problem whose code is not in
+/// `accepted`. `progress` gets the resource that is being read, and the number of objects so far.
 ///
 /// # Errors
 /// If any kind cannot be read completely, or the file cannot be written. No file is left then.
@@ -54,6 +54,7 @@ pub async fn import(
     client: &HttpClient,
     output: Option<&Path>,
     options: Options,
+    accepted: &[String],
     progress: impl Fn(&str, usize),
 ) -> Result<Report> {
     let (source, table) = (Source(client), skep_kinds::table());
@@ -82,6 +83,10 @@ pub async fn import(
         kinds.extend(plan.new_kinds());
     }
     let (last, orphans) = (plan.finish(&options, jiff::Timestamp::now())?, plan.orphans());
+    plan.report.accepted = accepted.to_vec();
+    if let Some(target) = target.take_if(|_| plan.report.has_problems()) {
+        target.discard().await;
+    }
     if let Some(mut target) = target {
         progress("writing the snapshot", read);
         // A transaction may not have a key twice.

@@ -4,6 +4,7 @@ use crate::add_ons::is_among;
 use crate::report::name_of;
 use crate::{Report, balancers};
 use serde_json::Value;
+use skep_foreign::replaced;
 use skep_object::json::{annotation, at, list, text, texts};
 
 /// The sources of volumes that the agent mounts, and the other fields of volumes.
@@ -17,9 +18,6 @@ const CONTAINERD_PATHS: [(&str, &str); 2] = [
 ];
 /// CNI plugins that only add to a pod network.
 const CHAINED: &str = "*istio-cni* *linkerd-cni* *multus* *whereabouts* *kuma-cni*";
-/// The API groups of pod networks.
-const NETWORK_GROUPS: &str =
-    "cilium.io *projectcalico.org operator.tigera.io *antrea.io kubeovn.io policy.networking.k8s.io";
 /// The kinds in which the replaced add-ons keep their state.
 const STATE: &str = "AntreaAgentInfo AntreaControllerInfo BlockAffinity CiliumBGPNodeConfig CiliumEndpoint CiliumEndpointSlice CiliumIdentity \
                      CiliumNode ClusterInformation IP IPAMBlock IPAMConfig IPAMHandle Tier *State *Status";
@@ -89,7 +87,7 @@ pub(crate) fn of_built_in(object: &Value, name: &str, report: &mut Report) {
                         their failurePolicy to Ignore before the import, and back when their pods run.";
             report.problem(text, name);
         }
-        "ConfigMap" if name.ends_with(" kube-system/coredns-custom") => report.problem(COREFILE, name),
+        "ConfigMap" if is_replaced("", object) => report.problem(COREFILE, name),
         "ConfigMap" if corefile(object).is_some_and(is_customized) => report.problem(COREFILE, name),
         _ => {}
     }
@@ -99,6 +97,13 @@ const CILIUM: &str = "Cilium no longer serves Ingresses and Gateways. Run `kubec
                       --gateway, and give them the class skep.";
 const COREFILE: &str =
     "Skep's DNS server reads no Corefile. Move further zones, hosts and forwarders to its settings.";
+
+/// Whether only a program that Skep replaces would obey an object.
+fn is_replaced(group: &str, object: &Value) -> bool {
+    let [kind, namespace, name] =
+        ["kind", "/metadata/namespace", "/metadata/name"].map(|path| text(object, path));
+    replaced::reader(group, kind, namespace, name).is_some()
+}
 
 /// Whether a claim was deleted, and a pod that uses it keeps it. The claim of an ephemeral volume ends with its pod in any case.
 pub(crate) fn is_held_back(claim: &Value) -> bool {
@@ -209,7 +214,7 @@ fn blocks_start(webhook: &Value) -> bool {
 pub(crate) fn is_abandoned(group: &str, object: &Value, gone: [bool; 2], report: &mut Report) -> bool {
     let (kind, name, [network, metallb]) = (text(object, "kind"), &name_of(object), gone);
     let is_translated = is_among(balancers::KINDS, kind) || (group, kind) == ("metallb.io", "BGPPeer");
-    let is_gone = network && is_among(NETWORK_GROUPS, group) || metallb && group.ends_with("metallb.io");
+    let is_gone = network && replaced::is_of_pod_network(group) || metallb && group.ends_with("metallb.io");
     if group == "helm.cattle.io" {
         let text = "Skep has no controller for HelmCharts. Their releases go on running; upgrade them with helm, and keep their files out \
                     of the manifests folder.";
@@ -218,7 +223,7 @@ pub(crate) fn is_abandoned(group: &str, object: &Value, gone: [bool; 2], report:
         report.problem("These plans would go on upgrading the old distribution, and drain nodes for it. Delete them first.", name);
     } else if !is_gone || kind == "ClusterNetworkPolicy" && group.ends_with("k8s.io") {
         return false;
-    } else if kind.ends_with("NetworkPolicy") || kind == "HostEndpoint" {
+    } else if is_replaced(group, object) {
         let text = "Skep does not enforce these policies: what only they forbid is allowed. Write them as NetworkPolicies or as \
                     ClusterNetworkPolicies of policy.networking.k8s.io first, or use --keep-network.";
         report.problem(text, name);

@@ -24,6 +24,8 @@ pub struct Report {
     pub(crate) left_out: usize,
     /// Settings of the new cluster.
     pub(crate) settings: BTreeMap<&'static str, String>,
+    /// The codes of the problems that the user has accepted.
+    pub(crate) accepted: Vec<String>,
     problems: BTreeMap<String, Objects>,
     changes: BTreeMap<String, Objects>,
 }
@@ -47,10 +49,17 @@ fn add(findings: &mut BTreeMap<String, Objects>, text: &str, object: &str) {
     }
 }
 
+/// The name by which a problem is accepted: a part of the FNV-1a hash of its text.
+fn code(text: &str) -> String {
+    let hash =
+        text.bytes().fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
+    format!("{:06x}", hash >> 8)
+}
+
 impl Report {
-    /// Whether anything would not work on Skep.
+    /// Whether anything would not work on Skep, and was not accepted.
     pub fn has_problems(&self) -> bool {
-        !self.problems.is_empty()
+        self.problems.keys().any(|text| !self.accepted.contains(&code(text)))
     }
 
     /// Something that would not work, with its remedy.
@@ -98,13 +107,18 @@ impl fmt::Display for Report {
                 writeln!(out, "\n{title}")?;
             }
             for (text, Objects { first, count }) in findings {
-                item(out, "-", text)?;
+                let code = code(text);
+                match (title, self.accepted.contains(&code)) {
+                    ("CHANGES", _) => item(out, "-", text),
+                    (_, true) => item(out, "-", &format!("[{code}, accepted] {text}")),
+                    (_, false) => item(out, "-", &format!("[{code}] {text}")),
+                }?;
                 first.iter().try_for_each(|object| item(out, "   ", object))?;
                 if *count > first.len() {
                     writeln!(out, "    and {} more", count - first.len())?;
                 }
             }
         }
-        if self.has_problems() { Ok(()) } else { writeln!(out, "\nNo problem was found.") }
+        if self.problems.is_empty() { writeln!(out, "\nNo problem was found.") } else { Ok(()) }
     }
 }

@@ -80,6 +80,11 @@ impl Target {
         Ok(())
     }
 
+    /// Removes the data, and writes no snapshot.
+    pub(crate) async fn discard(self) {
+        self.store.shutdown().await;
+    }
+
     /// Writes the snapshot.
     pub(crate) async fn finish(mut self) -> Result<()> {
         self.flush().await?;

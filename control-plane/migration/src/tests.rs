@@ -360,6 +360,30 @@ v1 Node three {metadata: {annotations: {k3s.io/node-args: '['}}}"#).await;
 }
 
 #[tokio::test]
+async fn each_flag_of_a_server_is_carried_over_or_needs_acceptance() {
+    let settings = skep_settings::KEYS.iter().filter(|key| key.to.contains(&skep_settings::Daemon::Server));
+    // A new server finds its own address, and kube-apiserver has no such quota.
+    let settings = settings
+        .map(|key| key.name)
+        .filter(|name| !["advertise-address", "storage-quota-mib"].contains(name));
+    for name in settings.chain(skep_foreign::passed_flags()) {
+        for value in ["/file", "7", "7h", "false", "192.0.2.1", "restricted"] {
+            let normal =
+                skep_settings::find(name).and_then(|key| skep_settings::value::normal(key.kind, value).ok());
+            if normal.as_deref() == Some(skep_settings::default_of(name)) {
+                continue;
+            }
+            let flag = format!(r#", "--kube-apiserver-arg={name}={value}"]"#);
+            let imported = import(false, &K3S.replace(']', &flag)).await;
+            assert!(
+                imported.settings.contains_key(name) || imported.problems.contains(name),
+                "{name}={value}"
+            );
+        }
+    }
+}
+
+#[tokio::test]
 async fn the_static_pods_and_documents_of_kubeadm_are_read() {
     let plain = r#"
 v1 ConfigMap kube-system/kubeadm-config {data: {ClusterConfiguration: '{kind: ClusterConfiguration, networking: {dnsDomain: a.test}}'}}

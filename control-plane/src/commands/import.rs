@@ -31,23 +31,23 @@ impl ImportCommand {
     pub(crate) fn run(self, check_setting: Check) -> Result<()> {
         let report = crate::new_runtime()?.block_on(self.import(check_setting))?;
         print!("{report}");
-        if self.flags.output.is_some() && report.has_problems() {
-            println!("\nSolve the problems above and import again, unless you can accept them.");
+        if report.has_problems() {
+            let outcome = if self.flags.output.is_some() { "No snapshot was written. " } else { "" };
+            println!("\n{outcome}Solve each problem, or accept it with --accept CODE.");
+            std::process::exit(PROBLEMS_FOUND);
         }
-        match self.flags.output {
-            Some(file) => println!(
+        if let Some(file) = self.flags.output {
+            println!(
                 "\nThe snapshot has all Secrets: protect it like a password. Stop the old cluster,\nthen run on the first server:\n\n  \
                  skep init --from {}",
                 file.display()
-            ),
-            None if report.has_problems() => std::process::exit(PROBLEMS_FOUND),
-            None => {}
+            );
         }
         Ok(())
     }
 
     async fn import(&self, check_setting: Check) -> Result<Report> {
-        let ImportFlags { kubeconfig, context, output, keep_network, .. } = &self.flags;
+        let ImportFlags { kubeconfig, context, output, accept, keep_network, .. } = &self.flags;
         let options = Options { keep_network: *keep_network, check_setting, store_settings };
         let proxy_variables = ProxyVariables::read(|name| std::env::var(name).ok());
         let overrides = Overrides { context: context.clone(), proxy_variables, ..Overrides::default() };
@@ -60,7 +60,7 @@ impl ImportCommand {
         let progress =
             |resource: &str, objects| progress.show(&format!("{objects} objects read: {resource}"));
         tokio::select! {
-            report = skep_migration::import(&client, output.as_deref(), options, progress) => report,
+            report = skep_migration::import(&client, output.as_deref(), options, accept, progress) => report,
             // So that the temporary files are removed.
             () = signals.next() => bail!("interrupted; nothing was written"),
         }

@@ -44,7 +44,21 @@ async fn objects_arrive_as_they_were_and_keep_their_addresses() {
     let webhooks = Collection::of("admissionregistration.k8s.io", "v1", "validatingwebhookconfigurations");
     create(&old.admin(), &webhooks, json!({"metadata": {"name": "absent"}, "webhooks": [webhook]})).await;
     let file = dir.path().join("file").display().to_string();
-    let written = import(&old, &["--output", &file]).await;
+    let unreadable = json!({"metadata": {"name": "one", "annotations": {"k3s.io/node-args": "["}}});
+    create(&old.admin(), &Collection::core("nodes"), unreadable).await;
+    let mut action = vec!["--output", &file];
+    let report = String::from_utf8(import(&old, &action).await.stdout).unwrap();
+    let codes: Vec<&str> = report.split("\n- [").skip(1).map(|rest| &rest[..6]).collect();
+    assert_eq!(codes.len(), 2, "{report}");
+    for code in codes {
+        let refused = import(&old, &action).await;
+        assert!(
+            refused.status.code() == Some(3) && fs::read_dir(dir.path()).unwrap().count() == 1,
+            "{refused:?}"
+        );
+        action.extend(["--accept", code]);
+    }
+    let written = import(&old, &action).await;
     assert!(written.status.success() && fs::read_dir(dir.path()).unwrap().count() == 2, "{written:?}");
     assert!(!String::from_utf8_lossy(&fs::read(&file).unwrap()).contains("aHVudGVyMg"));
     let restored = new.command(&["snapshot", "restore", "--output=json", &file]).ends(true).await;

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-/// Exit code of `--check` if something would not work on Skep. 1 means that the cluster could not be read.
+/// Exit code if something would not work on Skep. 1 means that the cluster could not be read.
 pub const PROBLEMS_FOUND: i32 = 3;
 
 /// The flags of the command.
@@ -18,9 +18,12 @@ pub struct ImportFlags {
     /// Only say what would not work on Skep; exits with 3 if there is anything
     #[arg(long)]
     pub check: bool,
-    /// Write a snapshot for `skep init --from`
+    /// Write a snapshot for `skep init --from`; writes nothing and exits with 3 while a problem is neither solved nor accepted
     #[arg(short, long, value_name = "FILE")]
     pub output: Option<PathBuf>,
+    /// Go on despite the problems with these codes, which the report shows (repeatable)
+    #[arg(long, value_name = "CODE[,CODE]", value_delimiter = ',')]
+    pub accept: Vec<String>,
     /// Keep the old cluster's CNI plugin, such as Cilium, Calico or Flannel, in place of Skep's pod network
     #[arg(long)]
     pub keep_network: bool,
