@@ -1,5 +1,6 @@
 //! The command that makes, checks, rehearses and restores snapshots.
 
+mod changes;
 mod findings;
 mod objects;
 mod rehearsal;

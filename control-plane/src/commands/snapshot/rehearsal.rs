@@ -11,6 +11,7 @@ use skep_apiserver::snapshots::{self, SnapshotInfo};
 use skep_auth::authn::jwt::Keys;
 use skep_pki::Pki;
 use skep_registry::cache::{Caches, REGISTRY};
+use skep_store::KeyValue;
 use std::path::{Path, PathBuf};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -18,7 +19,8 @@ use tokio::signal::unix::{SignalKind, signal};
 pub(super) fn rehearse(file: &Path, configuration: Option<PathBuf>) -> Result<(SnapshotInfo, Findings)> {
     // The restore reports a file that cannot be read.
     let size = file.metadata().map_or(0, |file| file.len());
-    in_scratch(size, async |scratch| restore_and_read(file, scratch.data_dir(), configuration).await)
+    let read = async |scratch: &Scratch| restore_and_read(file, scratch.data_dir(), configuration).await;
+    in_scratch(size, read).map(|(snapshot, findings, _)| (snapshot, findings))
 }
 
 /// Works in a directory with room for a snapshot of `size` bytes. The directory is gone afterwards, also after an error or a signal.
@@ -42,11 +44,12 @@ pub(super) fn in_scratch<T>(size: u64, work: impl AsyncFnOnce(&Scratch) -> Resul
     outcome
 }
 
+/// Returns the summary of a snapshot, what was found in its objects, and the objects.
 pub(super) async fn restore_and_read(
     file: &Path,
     data_dir: PathBuf,
     configuration: Option<PathBuf>,
-) -> Result<(SnapshotInfo, Findings)> {
+) -> Result<(SnapshotInfo, Findings, Vec<KeyValue>)> {
     let restored = snapshots::restore(file, &data_dir, configuration).await?;
     Keys::from_pkcs8(&Pki::open(&data_dir.join("pki"))?.service_account_key()?)?;
     let config = skep_store::Config::new(data_dir.join("store"));
@@ -56,6 +59,7 @@ pub(super) async fn restore_and_read(
     let table = caches.map(|caches| caches.table());
     let stored = store.range(REGISTRY.as_bytes(), &skep_store::prefix_end(REGISTRY.as_bytes()), 0, None);
     store.shutdown().await;
-    let findings = Findings::of(&table?, &stored?.kvs, restored.snapshot.objects);
-    Ok((restored.snapshot, findings))
+    let (table, stored) = (table?, stored?.kvs);
+    let findings = Findings::of(&table, &stored, restored.snapshot.objects);
+    Ok((restored.snapshot, findings, stored))
 }

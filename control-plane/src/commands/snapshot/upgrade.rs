@@ -4,6 +4,7 @@
 //! copied, because opening a store writes to it. The check only reads the data directory. If disk space or memory is short, the check fails
 //! rather than the server.
 
+use super::changes;
 use super::rehearsal::{in_scratch, restore_and_read};
 use super::scratch::Scratch;
 use anyhow::{Context, Result, bail, ensure};
@@ -26,20 +27,26 @@ const TIMEOUT: Duration = Duration::from_secs(600);
 const NAMED: usize = 3;
 
 /// Fails unless this version reads every object of the server with these files. If that server runs, at `url`, this version must also be
-/// able to run beside all servers of its cluster.
+/// able to run beside all servers of its cluster. Lists what will change for the cluster.
 pub(crate) fn check_upgrade(url: &str, files: Settings) -> Result<()> {
     // If memory runs out nevertheless, the kernel ends this process first. Without `/proc`, only that protection is missing.
     let _ = fs::write("/proc/self/oom_score_adj", "1000");
     let store = files.data_dir.join("store");
     ensure!(DataFormat::of(&store)? != DataFormat::New, "{} has no data: mount its disk", store.display());
     let check = async |scratch: &Scratch| {
-        match DataDir::lock(&store) {
-            Err(StoreError::Locked { .. }) => of_running(url, &files.data_dir, scratch).await?,
-            locked => of_stopped(locked?, &files, scratch).await?,
-        }
-        restore_and_read(&scratch.snapshot(), scratch.data_dir(), files.configuration.clone()).await
+        let is_running = match DataDir::lock(&store) {
+            Err(StoreError::Locked { .. }) => {
+                of_running(url, &files.data_dir, scratch).await.map(|()| true)?
+            }
+            locked => of_stopped(locked?, &files, scratch).await.map(|()| false)?,
+        };
+        let (snapshot, findings, stored) =
+            restore_and_read(&scratch.snapshot(), scratch.data_dir(), files.configuration.clone()).await?;
+        // The snapshot of a stopped server has the version of this program.
+        let former = if is_running { snapshot.version.as_str() } else { "" };
+        anyhow::Ok((findings, changes::of(former, &stored)))
     };
-    let (_, findings) = in_scratch(0, async |scratch| {
+    let (findings, changes) = in_scratch(0, async |scratch| {
         let checked = tokio::time::timeout(TIMEOUT, check(scratch)).await;
         checked.context("the server or its key management service does not answer: see the server's log")?
     })?;
@@ -51,6 +58,9 @@ pub(crate) fn check_upgrade(url: &str, files: Settings) -> Result<()> {
         problems[..problems.len().min(NAMED)].join("; ").replace(char::is_control, "?")
     );
     println!("The new version has read all {} objects in a copy of the data.", findings.read);
+    print!("{}", changes::report(&changes));
+    let stopping: String = changes.iter().filter(|change| change.stops).map(ToString::to_string).collect();
+    ensure!(stopping.is_empty(), "the cluster is not ready for this version:\n{}", stopping.trim_end());
     Ok(())
 }
 
