@@ -104,7 +104,7 @@ fn claim(text: &str) -> Result<(String, String), String> {
 
 /// Reads a file in PEM.
 pub(crate) fn read_pem(flag: &str, file: &Path) -> anyhow::Result<String> {
-    let bytes = std::fs::read(file).with_context(|| format!("{flag}: cannot read {}", file.display()))?;
+    let bytes = text::read_bytes(file).with_context(|| format!("{flag}: cannot read {}", file.display()))?;
     // Text around the blocks may be in any encoding.
     let text = text::decode(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into_owned());
     Ok(text::tidy_pem(&text))

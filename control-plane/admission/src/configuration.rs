@@ -50,7 +50,7 @@ impl Configuration {
     /// # Errors
     /// With all mistakes, and with all that Skep cannot honour.
     pub fn read(file: &Path) -> Result<Self, String> {
-        let text = std::fs::read(file).map_err(|why| format!("cannot read the file: {why}"))?;
+        let text = skep_base::text::read_bytes(file).map_err(|why| format!("cannot read the file: {why}"))?;
         Configuration::parse(&text, file.parent().unwrap_or(file))
     }
 
@@ -178,7 +178,8 @@ impl Configuration {
 }
 
 fn read_yaml(file: &Path) -> Result<Value, String> {
-    let bytes = std::fs::read(file).map_err(|why| format!("cannot read {}: {why}", file.display()))?;
+    let bytes =
+        skep_base::text::read_bytes(file).map_err(|why| format!("cannot read {}: {why}", file.display()))?;
     let text = skep_auth::text::document(&bytes)?;
     let decoded = decode(text.as_bytes(), Format::Yaml).map_err(|why| why.to_string())?;
     if decoded.duplicates.is_empty() { Ok(decoded.value) } else { Err(decoded.duplicates.join(", ")) }

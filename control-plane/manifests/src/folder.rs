@@ -117,7 +117,7 @@ impl Listing {
     pub(crate) fn digest(&self, mut take: impl FnMut(&Path, std::io::Result<Vec<u8>>)) -> String {
         let mut digest = Context::new(&SHA256);
         for File { path, .. } in &self.files {
-            let bytes = fs::read(path);
+            let bytes = skep_base::text::read_bytes(path);
             let name = path.strip_prefix(&self.dir).unwrap_or(path).as_os_str().as_encoded_bytes();
             for part in [name, bytes.as_deref().unwrap_or_default()] {
                 digest.update(&(part.len() as u64).to_le_bytes());

@@ -80,7 +80,8 @@ pub struct Audit {
 
 /// Reads a policy file.
 fn read_policy(path: &Path) -> Result<(Vec<u8>, Policy), AuditError> {
-    let text = std::fs::read(path).map_err(|error| AuditError::ReadPolicy(path.to_owned(), error))?;
+    let text =
+        skep_base::text::read_bytes(path).map_err(|error| AuditError::ReadPolicy(path.to_owned(), error))?;
     let policy = decode_policy(&text).map_err(|why| AuditError::Policy(path.to_owned(), why))?;
     Ok((text, policy))
 }

@@ -42,7 +42,7 @@ pub(crate) struct KeyFiles {
 }
 
 fn read(path: &Path) -> Result<String, EncryptionError> {
-    std::fs::read_to_string(path).map_err(|source| EncryptionError::Io {
+    skep_base::text::read(path).map_err(|source| EncryptionError::Io {
         action: "read",
         path: path.to_owned(),
         source,

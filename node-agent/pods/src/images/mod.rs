@@ -410,7 +410,9 @@ async fn node_logins(file: &Path) -> Keyring {
 
 /// The logins in a file of the node. It is read again for each pull, since they may expire.
 async fn read_logins<T: Default>(file: &Path, parse: impl FnOnce(&[u8]) -> Result<T, String>) -> T {
-    let found = match tokio::fs::read(file).await {
+    let path = file.to_owned();
+    let read = tokio::task::spawn_blocking(move || skep_base::text::read_bytes(&path)).await;
+    let found = match read.unwrap_or_else(|error| Err(error.into())) {
         Err(error) if error.kind() == ErrorKind::NotFound => return T::default(),
         Err(error) => Err(error.to_string()),
         Ok(text) => parse(&text),

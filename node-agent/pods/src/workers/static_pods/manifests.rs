@@ -141,7 +141,7 @@ impl Manifests {
         let content = match content {
             Some(content) => content,
             None => {
-                let text = std::fs::read(path).map_err(|error| error.to_string())?;
+                let text = skep_base::text::read_bytes(path).map_err(|error| error.to_string())?;
                 let pod =
                     manifest::read(&text, &path.to_string_lossy(), &self.node, Timestamp::now(), self.admit);
                 content.insert(pod.map(Arc::new))

@@ -114,7 +114,7 @@ fn read_data(
         let bytes = STANDARD.decode(data.split_whitespace().collect::<String>());
         return bytes.map(Some).map_err(|e| part(format!("{what}-data is not valid base64: {e}")));
     }
-    file.map(|file| std::fs::read(&file).map_err(|e| ConfigError::Read(file, e))).transpose()
+    file.map(|file| text::read_bytes(&file).map_err(|e| ConfigError::Read(file, e))).transpose()
 }
 
 fn read_token(file: PathBuf) -> Result<String, ConfigError> {
