@@ -161,6 +161,11 @@ impl Runtime {
         call!(self.rt, status, "Status", SHORT, cri::StatusRequest { verbose: false })
     }
 
+    /// As [`Self::status`], with the runtime's settings.
+    pub async fn verbose_status(&self) -> Result<cri::StatusResponse> {
+        call!(self.rt, status, "Status", SHORT, cri::StatusRequest { verbose: true })
+    }
+
     /// What the runtime can do for pods.
     pub async fn features(&self) -> Result<RuntimeFeatures> {
         self.status().await.map(|status| RuntimeFeatures::of_status(&status))

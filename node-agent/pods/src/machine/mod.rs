@@ -17,6 +17,11 @@ pub(crate) fn meminfo(text: &str, name: &str) -> u64 {
         * 1024
 }
 
+/// Whether SELinux refuses what its policy forbids.
+pub fn enforces_selinux() -> bool {
+    read("/sys/fs/selinux/enforce") == "1"
+}
+
 /// Swap space in bytes.
 pub fn swap_space() -> i64 {
     i64::try_from(meminfo(&read("/proc/meminfo"), "SwapTotal")).unwrap_or(i64::MAX)

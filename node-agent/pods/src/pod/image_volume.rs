@@ -41,16 +41,14 @@ pub fn has_sub_path(spec: &PodSpec, c: &Container) -> bool {
 /// The version that a container runtime needs for image volumes, if it is older. A runtime that does not know `subPath` would mount the
 /// whole image.
 pub fn needed_version(runtime: &str, version: &str, has_sub_path: bool) -> Option<(u32, u32)> {
-    let mut parts =
-        version.trim_start_matches('v').split(['.', '~', '-', '+']).map(|p| p.parse::<u32>().unwrap_or(0));
-    let version = (parts.next().unwrap_or(0), parts.next().unwrap_or(0));
+    let [major, minor, _] = super::ignored::numbers(version);
     let needed = match (runtime, has_sub_path) {
         ("containerd", false) => (2, 1),
         ("containerd", true) => (2, 2),
         ("cri-o", true) => (1, 33),
         _ => return None,
     };
-    (version < needed).then_some(needed)
+    ((major, minor) < needed).then_some(needed)
 }
 
 /// Mount of an image volume; `sub` is the requested `subPath`. The structure has no field for it, so it is in `host_path` until the

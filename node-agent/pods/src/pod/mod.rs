@@ -12,6 +12,7 @@ pub mod env;
 pub mod env_file;
 mod final_status;
 pub mod huge_pages;
+pub mod ignored;
 pub mod image_volume;
 pub mod log_request;
 pub mod manifest;

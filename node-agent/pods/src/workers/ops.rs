@@ -4,6 +4,7 @@ use crate::cgroup::Cgroups;
 use crate::clock::steady;
 use crate::pod::admit::{Rejection, is_static};
 use crate::pod::allocation::Size;
+use crate::pod::ignored::Needs;
 use crate::pod::observed::{ObservedPod, Outcome, StartError};
 use crate::pod::resize::{self, Step};
 use crate::pod::resources::{pod_kernel, with_pod_limits};
@@ -266,6 +267,9 @@ pub async fn start(cx: Context, s: Start) -> OpResult {
     };
     assigned.apply(&mut config);
     config.cdi_devices.extend(claimed.into_iter().map(|name| k8s_cri::v1::CdiDevice { name }));
+    if let Err(e) = check_needs(&cx, Needs::of(&config, crate::machine::enforces_selinux)).await {
+        return fail("CreateContainerConfigError", "Failed", e);
+    }
     let log_dir = std::path::Path::new(&sandbox_config.log_directory).join(&c.name);
     let _ = std::fs::create_dir_all(log_dir);
     if !s.guard.start_creating() {
@@ -308,6 +312,15 @@ pub async fn start(cx: Context, s: Start) -> OpResult {
         }
     }
     OpResult::Succeeded
+}
+
+/// Fails if the runtime would start a container without something that it needs.
+async fn check_needs(cx: &Context, needs: Needs) -> Result<(), String> {
+    if needs == Needs::default() {
+        return Ok(());
+    }
+    let runtime = cx.rt.version().await.map_err(|e| e.message)?;
+    needs.check(&runtime, &cx.rt.verbose_status().await.map_err(|e| e.message)?)
 }
 
 /// Makes the images of a container's image volumes available.
