@@ -286,11 +286,14 @@ fn node_config(base: &Base, reserved: Reserved) -> Node {
     let (memory, cores) = skep_pods::machine::capacity();
     let mut settings = flags.pods.settings();
     let own_cgroup = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    if settings.swap.is_some() && !base.cgroups.can_limit_swap(&own_cgroup) {
-        tracing::warn!(
-            "--swap-behavior has no effect: the kernel does not limit the swap space of containers; use cgroup v2, and boot without \
-             swapaccount=0"
-        );
+    let swap = skep_pods::machine::swap_space();
+    if !base.cgroups.can_limit_swap(&own_cgroup) {
+        if swap > 0 {
+            tracing::warn!(
+                "--swap-behavior has no effect: the kernel does not limit the swap space of containers; use cgroup v2, and boot \
+                 without swapaccount=0"
+            );
+        }
         settings.swap = None;
     }
     let huge_pages = skep_pods::machine::available_huge_pages().into_iter();
@@ -301,7 +304,7 @@ fn node_config(base: &Base, reserved: Reserved) -> Node {
         log_links: flags.container_log_link_dir.clone().filter(|dir| !dir.as_os_str().is_empty()),
         data_dir: flags.data_dir.clone(),
         memory,
-        swap: skep_pods::machine::swap_space(),
+        swap,
         cpu_milli: cores * 1000,
         reserved,
         allocatable: OnceLock::new(),

@@ -19,7 +19,7 @@ pub(crate) struct PodFlags {
     #[arg(long, action = ArgAction::Set)]
     single_process_oom_kill: bool,
     #[arg(long)]
-    swap_behavior: Option<SwapBehavior>,
+    swap_behavior: SwapBehavior,
     #[arg(long, value_parser = backoff::longest)]
     max_container_restart_period: SignedDuration,
     #[arg(long)]
@@ -36,7 +36,7 @@ impl PodFlags {
             has_default_seccomp: self.seccomp_default,
             has_cpu_quota: self.cpu_cfs_quota,
             single_process_oom_kill: self.single_process_oom_kill,
-            swap: self.swap_behavior,
+            swap: Some(self.swap_behavior),
             longest_backoff: self.max_container_restart_period,
         }
     }

@@ -16,7 +16,7 @@ pub struct PodSettings {
     pub has_cpu_quota: bool,
     /// Whether the OOM killer ends single processes of a container, and not all of them.
     pub single_process_oom_kill: bool,
-    /// Which containers may use swap space; `None` leaves that to the container runtime.
+    /// Which containers may use swap space; `None` if the kernel cannot limit that.
     pub swap: Option<SwapBehavior>,
     /// Longest delay before a container is restarted.
     pub longest_backoff: SignedDuration,
@@ -29,7 +29,7 @@ impl Default for PodSettings {
             has_default_seccomp: false,
             has_cpu_quota: true,
             single_process_oom_kill: false,
-            swap: None,
+            swap: Some(SwapBehavior::NoSwap),
             longest_backoff: backoff::MAX,
         }
     }

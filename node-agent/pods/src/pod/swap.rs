@@ -41,9 +41,9 @@ impl FromStr for SwapBehavior {
     }
 }
 
-/// [`FILE`] and its content for a container; `None` if the node has no setting for swap space.
+/// [`FILE`] and its content for a container; `None` if the node cannot limit swap space.
 pub fn limit(pod: &Pod, c: &Container, node: &Node) -> Option<(String, String)> {
-    let bytes = match node.settings.swap? {
+    let bytes = match node.settings.swap.filter(|_| node.cgroup_v2)? {
         SwapBehavior::NoSwap => 0,
         SwapBehavior::LimitedSwap => share(pod, c, node),
     };
@@ -71,7 +71,7 @@ mod tests {
 
     fn limits(swap: Option<SwapBehavior>, spec: Value) -> Vec<Option<String>> {
         let settings = PodSettings { swap, ..PodSettings::default() };
-        let node = Node { memory: 1 << 30, swap: 1 << 20, settings, ..Node::default() };
+        let node = Node { memory: 1 << 30, swap: 1 << 20, cgroup_v2: true, settings, ..Node::default() };
         let pod: Pod = serde_json::from_value(json!({"spec": spec})).unwrap();
         let containers = &pod.spec.as_ref().unwrap().containers;
         containers.iter().map(|c| limit(&pod, c, &node).map(|(_, bytes)| bytes)).collect()

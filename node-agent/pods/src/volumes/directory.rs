@@ -26,15 +26,31 @@ fn has_own_file_system(dir: &Path) -> io::Result<bool> {
 
 /// Mounts a tmpfs, if there is none. What is in it must not get to a disk, so it stays out of swap space.
 pub(super) fn tmpfs(dir: &Path, size: Option<i64>) -> std::io::Result<()> {
+    let size = size.filter(|s| *s > 0).map(|s| format!("size={s}")).unwrap_or_default();
+    // Before Linux 6.4, the swap limit of the container that writes a file applies.
+    mount_in_memory(dir, &format!("noswap,{size}"), || ("tmpfs", &size))
+}
+
+/// As [`tmpfs`], for files that only the agent writes. Before Linux 6.4, its swap limit would protect them only until it restarts, so a
+/// machine with swap space gets a ramfs. That is never swapped out, but has neither a size nor labels of SELinux.
+pub(super) fn for_secrets(dir: &Path) -> io::Result<()> {
+    let needs_ramfs = || crate::machine::swap_space() > 0 && !crate::machine::enforces_selinux();
+    mount_in_memory(dir, "noswap", || (if needs_ramfs() { "ramfs" } else { "tmpfs" }, ""))
+}
+
+/// Mounts a tmpfs with options, or else, if the kernel lacks one of them, another type with its options.
+fn mount_in_memory<'a>(
+    dir: &Path,
+    options: &str,
+    other: impl FnOnce() -> (&'a str, &'a str),
+) -> io::Result<()> {
     if has_own_file_system(dir)? {
         return Ok(());
     }
-    let size = size.filter(|s| *s > 0).map(|s| format!("size={s}")).unwrap_or_default();
-    let mount_with =
-        |options: &str| mount(Some("tmpfs"), dir, Some("tmpfs"), MsFlags::empty(), Some(options));
-    match mount_with(&format!("noswap,{size}")) {
-        // Linux has this option since 6.4.
-        Err(Errno::EINVAL) => mount_with(&size)?,
+    let mount_as =
+        |(kind, options): (&str, &str)| mount(Some(kind), dir, Some(kind), MsFlags::empty(), Some(options));
+    match mount_as(("tmpfs", options)) {
+        Err(Errno::EINVAL) => mount_as(other())?,
         mounted => mounted?,
     }
     Ok(())
@@ -262,6 +278,21 @@ mod tests {
             let line = mounts.lines().find(|line| mount_point(line) == point).unwrap();
             let has = |option: &str| line.split([' ', ',']).any(|word| word == option);
             assert_eq!((has("noswap"), has("size=1024k")), (supported, true), "{line}");
+        });
+    }
+
+    #[test]
+    fn a_ramfs_serves_as_a_volume_if_the_kernel_lacks_an_option() {
+        isolated(|dir| {
+            let volume = dir.join("token");
+            std::fs::create_dir(&volume).unwrap();
+            for _ in 0..2 {
+                mount_in_memory(&volume, "unknown", || ("ramfs", "")).unwrap();
+            }
+            set_ownership(&volume, Some(2000), 0o1777).unwrap();
+            assert_eq!((mounts_below(&volume).len(), mode(&volume)), (1, 0o3777));
+            let (mounts, point) = (all_mounts(), Some(resolve_parent(&volume)));
+            assert!(mounts.lines().any(|line| mount_point(line) == point && line.contains(" ramfs ")));
         });
     }
 

@@ -37,7 +37,7 @@ use content::Tokens;
 use csi::{InUse, RefusedSizes, Sizes, Turns};
 pub use directory::create_pods_directory;
 pub(crate) use directory::mounts_below;
-use directory::{empty_dir, host_path, is_mount_point, set_ownership, tmpfs, unmount_below};
+use directory::{empty_dir, for_secrets, host_path, is_mount_point, set_ownership, unmount_below};
 use k8s_openapi::api::core::v1::{Container, Pod, Volume};
 use local::{Filling, Ledger};
 use parking_lot::Mutex;
@@ -314,7 +314,7 @@ impl Volumes {
         let written = tokio::task::spawn_blocking(move || {
             std::fs::create_dir_all(&dir)?;
             if memory {
-                tmpfs(&dir, None)?;
+                for_secrets(&dir)?;
             }
             set_ownership(&dir, group, if memory { 0o1777 } else { 0o755 })?;
             atomic::write(&dir, &payload, group)

@@ -431,6 +431,7 @@ fn oom_kills_the_whole_container_with_cgroup_v2() {
         spec::config(&p, c, spec::Parts::default(), &node).unwrap().linux.unwrap().resources.unwrap().unified
     };
     assert_eq!(unified(true).get("memory.oom.group").map(String::as_str), Some("1"));
+    assert_eq!(unified(true).get("memory.swap.max").map(String::as_str), Some("0"));
     assert!(unified(false).is_empty(), "runc rejects it with cgroup v1");
 }
 
@@ -443,12 +444,13 @@ fn settings_of_the_node_apply_to_all_containers() {
         let c = &p.spec.as_ref().unwrap().containers[at];
         let linux = spec::config(&p, c, spec::Parts::default(), &node).unwrap().linux.unwrap();
         let resources = linux.resources.unwrap();
-        let files: Vec<String> = resources.unified.into_keys().collect();
+        let mut files: Vec<String> = resources.unified.into_keys().collect();
+        files.sort();
         (linux.security_context.unwrap().seccomp.unwrap().profile_type, resources.cpu_quota, files.join(" "))
     };
     let [default, unconfined] = [ProfileType::RuntimeDefault, ProfileType::Unconfined].map(i32::from);
     let before = config(0, &PodSettings::default());
-    assert_eq!(before, (unconfined, 100_000, "memory.oom.group".to_owned()));
+    assert_eq!(before, (unconfined, 100_000, "memory.oom.group memory.swap.max".to_owned()));
     let settings = PodSettings {
         has_default_seccomp: true,
         has_cpu_quota: false,
