@@ -14,6 +14,7 @@ pub mod flags;
 pub mod forward;
 pub mod handler;
 mod http;
+mod kept;
 mod lookups;
 pub mod metrics;
 pub mod protocol;
@@ -30,13 +31,13 @@ use domains::PolicyDomains;
 use flags::Flags;
 use forward::Forwarder;
 use handler::Handler;
+use kept::Kept;
 use metrics::Metrics;
 use skep_client::{Config, HttpClient, KnownServers, PodCidrs};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
-use tokio::net::{TcpListener, UdpSocket};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
 use upstream::{UpstreamSource, Upstreams};
@@ -57,16 +58,17 @@ pub async fn run(flags: Flags) -> anyhow::Result<()> {
         .with_context(|| format!("--data-dir {}", flags.data_dir.display()))?;
     let at: Vec<SocketAddr> =
         flags.bind_addresses.iter().map(|ip| SocketAddr::new(*ip, flags.port)).collect();
-    let mut sockets = Vec::new();
+    let http = SocketAddr::new(flags.http_address, flags.http_port);
+    let (mut kept, mut sockets) = (Kept::take(&[&at[..], &[http]].concat()), Vec::new());
     for at in &at {
         let listen_error = || format!("cannot listen on {at}; is the port in use? (--bind-address, --port)");
-        let udp = UdpSocket::bind(at).await.with_context(listen_error)?;
+        let udp = kept.udp(*at).await.with_context(listen_error)?;
         serve::enlarge_buffer(&udp);
-        sockets.push((udp, TcpListener::bind(at).await.with_context(listen_error)?));
+        sockets.push((udp, kept.tcp(*at).await.with_context(listen_error)?));
     }
     // As root, by which the agent knows that no other user has taken the port.
-    let http = SocketAddr::new(flags.http_address, flags.http_port);
-    let listener = TcpListener::bind(http)
+    let listener = kept
+        .tcp(http)
         .await
         .with_context(|| format!("cannot listen on {http} (--http-address, --http-port)"))?;
     let source = match flags.upstreams.is_empty() {

@@ -7,11 +7,15 @@ use crate::common;
 use common::{FakeUpstream, addresses, over_tcp, over_udp, zone};
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
+use nix::sys::socket::{ControlMessageOwned, MsgFlags, recvmsg};
 use skep_dns::view::View;
 use skep_observe::{DomainRequest, DomainWatch};
 use skep_testing::wait;
+use std::io::IoSliceMut;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, fchown};
+use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -71,6 +75,61 @@ async fn get_as(user: Option<u32>, at: SocketAddr, path: &str) -> std::io::Resul
 
 async fn wait_until_started(at: SocketAddr) {
     wait::until("the program has started", async || get(at, "/healthz").await.is_ok()).await;
+}
+
+/// The next message to systemd, with the name in it and its descriptors.
+fn notification(systemd: &UnixDatagram) -> (String, String, Vec<RawFd>) {
+    let (mut text, mut control) = ([0; 256], nix::cmsg_space!([RawFd; 1]));
+    let mut parts = [IoSliceMut::new(&mut text)];
+    let got =
+        recvmsg::<()>(systemd.as_raw_fd(), &mut parts, Some(&mut control), MsgFlags::MSG_DONTWAIT).unwrap();
+    let rights = got.cmsgs().unwrap().flat_map(|one| match one {
+        ControlMessageOwned::ScmRights(all) => all,
+        _ => Vec::new(),
+    });
+    let (sockets, length) = (rights.collect(), got.bytes);
+    let text = std::str::from_utf8(&text[..length]).unwrap();
+    (text.lines().next().unwrap().to_owned(), text.split_once("FDNAME=").unwrap().1.to_owned(), sockets)
+}
+
+#[tokio::test]
+async fn systemd_keeps_the_ports_during_a_restart() {
+    let unit = include_str!("../../install/packaging/systemd/skep-dns.service");
+    assert!(unit.contains("\nFileDescriptorStoreMax="));
+    let (dir, upstream) = (tempfile::tempdir().unwrap(), FakeUpstream::start().await);
+    let systemd = UnixDatagram::bind(dir.path().join("notify")).unwrap();
+    let [at, http, other_http] =
+        [(); 3].map(|()| SocketAddr::from((Ipv4Addr::LOCALHOST, skep_testing::port::reserve())));
+    let start = |http: SocketAddr, kept: &[(String, String, Vec<RawFd>)]| {
+        // The descriptors go from 3 on, by way of numbers that are free.
+        let moves = |from: &dyn Fn(usize) -> String| (0..kept.len()).map(from).collect::<String>();
+        let (away, back) = (
+            moves(&|n| format!(" {}<&{}", 200 + n, kept[n].2[0])),
+            moves(&|n| format!(" {}<&{}", 3 + n, 200 + n)),
+        );
+        let mut command = Command::new("bash");
+        command.args(["-c", &format!("exec{away}; exec{back}; LISTEN_PID=$$ exec \"$@\""), "bash"]);
+        command.env("NOTIFY_SOCKET", dir.path().join("notify")).env("LISTEN_FDS", kept.len().to_string());
+        command.env("LISTEN_FDNAMES", Vec::from_iter(kept.iter().map(|one| one.1.as_str())).join(":"));
+        command.arg(env!("CARGO_BIN_EXE_skep-dns")).arg("--kubeconfig").arg(kubeconfig(dir.path()));
+        command.arg("--data-dir").arg(dir.path().join("data")).arg("--bind-address=127.0.0.1");
+        command.args([format!("--port={}", at.port()), format!("--http-port={}", http.port())]);
+        Running(command.arg(format!("--upstream={}", upstream.at)).stdin(Stdio::null()).spawn().unwrap())
+    };
+    let first = start(http, &[]);
+    wait_until_started(http).await;
+    let kept = [(); 3].map(|()| notification(&systemd));
+    assert!(kept.iter().all(|(verb, _, sockets)| verb == "FDSTORE=1" && sockets.len() == 1), "{kept:?}");
+    drop(first);
+    assert!(std::net::UdpSocket::bind(at).is_err());
+    assert!([at, http].iter().all(|at| std::net::TcpListener::bind(at).is_err()));
+
+    let _second = start(other_http, &kept);
+    wait_until_started(other_http).await;
+    assert_eq!(addresses(&over_udp(at, "a.example", RecordType::A).await), ["192.0.2.1"]);
+    assert_eq!(addresses(&over_tcp(at, "a.example", RecordType::A).await), ["192.0.2.1"]);
+    assert_eq!(notification(&systemd), ("FDSTOREREMOVE=1".to_owned(), kept[2].1.clone(), Vec::new()));
+    assert_eq!(notification(&systemd).0, "FDSTORE=1");
 }
 
 #[tokio::test]

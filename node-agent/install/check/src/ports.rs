@@ -52,12 +52,14 @@ impl Listeners {
 
     fn conflict(&self, paths: &Paths, port: u16, user: &str, remedy: &str) -> Option<String> {
         let (_, inode) = self.sockets.iter().find(|(used, _)| *used == port)?;
-        let process = process(paths, *inode);
-        if process.as_ref().is_some_and(|(name, _)| name.starts_with("skep")) {
+        // systemd has the sockets of the DNS server, too.
+        let processes = processes(paths, *inode);
+        if processes.iter().any(|(name, _)| name.starts_with("skep")) {
             return None;
         }
-        let process =
-            process.map_or("another program".to_owned(), |(name, pid)| format!("{name} (process {pid})"));
+        let process = processes
+            .first()
+            .map_or("another program".to_owned(), |(name, pid)| format!("{name} (process {pid})"));
         Some(format!("{process} uses the {} port {port}, which {user} needs: {remedy}", self.protocol))
     }
 }
@@ -111,16 +113,19 @@ fn sockets(text: &str, state: &str) -> Vec<(u16, u64)> {
     text.lines().skip(1).filter_map(socket).collect()
 }
 
-/// Name and pid of the process that has a socket open.
-fn process(paths: &Paths, inode: u64) -> Option<(String, String)> {
+/// Name and pid of each process that has a socket open.
+fn processes(paths: &Paths, inode: u64) -> Vec<(String, String)> {
     let socket = format!("socket:[{inode}]");
     let is_open = |file: PathBuf| std::fs::read_link(file).is_ok_and(|to| to.as_os_str() == socket.as_str());
     // Other entries, such as `self`, are not processes.
-    let mut pids =
+    let pids =
         entries::names(&paths.at("/proc")).filter(|name| name.bytes().all(|byte| byte.is_ascii_digit()));
-    let pid = pids.find(|pid| entries::paths(&paths.at(&format!("/proc/{pid}/fd"))).any(is_open))?;
-    let name = std::fs::read_to_string(paths.at(&format!("/proc/{pid}/comm"))).ok()?;
-    Some((name.trim().to_owned(), pid))
+    let named = |pid: String| {
+        let name = std::fs::read_to_string(paths.at(&format!("/proc/{pid}/comm"))).ok()?;
+        Some((name.trim().to_owned(), pid))
+    };
+    let holders = pids.filter(|pid| entries::paths(&paths.at(&format!("/proc/{pid}/fd"))).any(is_open));
+    holders.filter_map(named).collect()
 }
 
 #[cfg(test)]
@@ -133,6 +138,20 @@ mod tests {
             \x20  0: 0100007F:192B 00000000:0000 0A 00000000:00000000 00:00000000 00000000     0        0 4242 1 0 100 0 0 10 0\n\
             \x20  1: 0100007F:280A 0100007F:C350 01 00000000:00000000 00:00000000 00000000     0        0 4243 1 0 20 4 30 10 -1\n";
         assert_eq!(sockets(text, "0A"), [(6443, 4242)]);
+    }
+
+    #[test]
+    fn a_socket_that_systemd_shares_with_skep_is_no_conflict() {
+        let root = tempfile::tempdir().unwrap();
+        let (paths, listeners) =
+            (Paths::below(root.path()), Listeners { protocol: "UDP", sockets: vec![(53, 7)] });
+        for (pid, name, is_conflict) in [(1, "systemd", true), (2, "skep-dns", false), (3, "systemd", false)]
+        {
+            std::fs::create_dir_all(paths.at(&format!("/proc/{pid}/fd"))).unwrap();
+            std::fs::write(paths.at(&format!("/proc/{pid}/comm")), name).unwrap();
+            std::os::unix::fs::symlink("socket:[7]", paths.at(&format!("/proc/{pid}/fd/3"))).unwrap();
+            assert_eq!(listeners.conflict(&paths, 53, "", "").is_some(), is_conflict, "{pid}");
+        }
     }
 
     #[test]
