@@ -88,7 +88,7 @@ async fn manifests_are_applied_in_order_and_deleted_only_on_request() {
     says(&server, &["the subfolder apps has no manifest"]).await;
     assert!(has(&server, "linked").await);
     fs::remove_file(folder.join("apps")).unwrap();
-    says(&server, &["2 applied", "manifests\",\"problems\":[]"]).await;
+    says(&server, &["2 applied", "manifests\",\"mistakes\":[],\"problems\":[]"]).await;
     assert!(!has(&server, "linked").await);
     write("c.yaml", &older(""));
     let labels =
