@@ -1,9 +1,7 @@
 //! Pure: all rules that may drop packets. A rule that drops does not end the search, so one more such rule never hides another.
-//! Skep's own accept rule is left out.
 
 use std::collections::{BTreeMap, HashMap};
 
-use super::accept::is_own;
 use super::evaluate::{MAX_DEPTH, POLICY, RuleLocation};
 use super::flow::Packets;
 use super::pod_traffic::PODS;
@@ -14,8 +12,8 @@ use super::{Hook, IpFamily, Rules, Table, stock};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Dropping<'a> {
     pub(super) rule: RuleLocation<'a>,
-    /// The chain and the position at which packets can no longer avoid it: its own, or those of the jump to a chain that only drops.
-    pub(super) entry: (&'a str, usize),
+    /// Tells rules of a chain apart that have the same text.
+    pub(super) position: usize,
     /// The last rule on the way that has a condition, which may be the rule itself; `None` for the default verdict of a base chain.
     pub(super) selector: Option<RuleLocation<'a>>,
     /// A condition on the way names the packets' destination port, or in PREROUTING their destination address.
@@ -29,8 +27,6 @@ struct Found<'a> {
     drops: BTreeMap<Dropping<'a>, bool>,
     accepted: bool,
     returned: bool,
-    /// The first rule that may change, log or count packets, other than the stock rules.
-    acts: Option<RuleLocation<'a>>,
     /// The first rule that names pods and may exempt their packets from a default verdict.
     admits_pods: Option<RuleLocation<'a>>,
 }
@@ -39,11 +35,6 @@ impl Rules {
     /// The rules that may drop packets at a hook, and whether each would drop all of them if no other rule did.
     pub(super) fn drops<'a>(&'a self, packets: Packets<'_>, hook: Hook) -> Vec<(Dropping<'a>, bool)> {
         self.search(packets, hook).into_iter().flat_map(|found| found.drops).collect()
-    }
-
-    /// A rule that may change, log or count packets at a hook, other than the stock rules.
-    pub(super) fn action<'a>(&'a self, packets: Packets<'_>, hook: Hook) -> Option<RuleLocation<'a>> {
-        self.search(packets, hook).into_iter().find_map(|found| found.acts)
     }
 
     /// The rules that may drop forwarded packets in a base chain that accepts pods by name, each with the rule that names the pods.
@@ -69,12 +60,7 @@ impl Rules {
                 if found.returned && chain.drops {
                     let rule = RuleLocation { table, chain: name, rule: POLICY };
                     found.drops.insert(
-                        Dropping {
-                            rule,
-                            entry: (name, chain.rules.len()),
-                            selector: None,
-                            names_destination: false,
-                        },
+                        Dropping { rule, position: 0, selector: None, names_destination: false },
                         !found.accepted,
                     );
                 }
@@ -102,9 +88,8 @@ impl<'a> Search<'a, '_> {
         }
         let chain = self.chains.get(name).filter(|_| depth < MAX_DEPTH)?;
         let mut all = Found::default();
-        let listed = chain.rules.iter().enumerate().filter(|(_, rule)| !is_own(rule));
-        let mut rules = listed.flat_map(|(position, parts)| parts.iter().map(move |rule| (position, rule)));
-        let reaches_end = rules.all(|rule| self.add(name, rule, depth, &mut all));
+        let reaches_end =
+            chain.rules.iter().flatten().enumerate().all(|rule| self.add(name, rule, depth, &mut all));
         all.returned |= reaches_end;
         self.known.insert(name, all.clone());
         Some(all)
@@ -126,12 +111,6 @@ impl<'a> Search<'a, '_> {
         })
     }
 
-    /// Whether no rule before a position of a chain decides about packets.
-    fn is_first_verdict(&self, (chain, position): (&str, usize)) -> bool {
-        let earlier = self.chains[chain].rules[..position].iter().filter(|rule| !is_own(rule));
-        earlier.flatten().all(|rule| rule.verdict == Verdict::Act)
-    }
-
     /// Adds what packets meet at a rule. Returns whether the search continues with the next rule.
     fn add(
         &mut self,
@@ -149,19 +128,12 @@ impl<'a> Search<'a, '_> {
         let dropping = |is_known: bool| {
             let drop = Dropping {
                 rule: here,
-                entry: (chain, position),
+                position,
                 selector: (!is_known).then_some(here),
                 names_destination: false,
             };
-            Found {
-                drops: [(drop, is_known)].into(),
-                accepted: !is_known,
-                returned: true,
-                ..Found::default()
-            }
+            Found { drops: [(drop, is_known)].into(), accepted: !is_known, returned: true, admits_pods: None }
         };
-        let acts = matches!(rule.verdict, Verdict::Act | Verdict::Translate(_) | Verdict::Masquerade);
-        all.acts = all.acts.or((acts && !stock::is_stock_action(here, rule)).then_some(here));
         let one = match &rule.verdict {
             Verdict::Act => return true,
             Verdict::Accept | Verdict::Translate(_) | Verdict::Masquerade => {
@@ -174,7 +146,6 @@ impl<'a> Search<'a, '_> {
                 self.chain(to, depth + 1).unwrap_or_else(|| dropping(false))
             }
         };
-        all.acts = all.acts.or(one.acts);
         let applies = rule.conditions.iter().all(|one| matches(one).is_some());
         let selects = !rule.conditions.is_empty() && !stock::selects_zone(here, rule);
         let names_destination =
@@ -197,11 +168,6 @@ impl<'a> Search<'a, '_> {
         let drops_all = one.drops.keys().any(|drop| drop.selector.is_none());
         for (mut drop, is_certain) in one.drops {
             drop.selector = drop.selector.or(selects.then_some(here));
-            let is_called =
-                matches!(&rule.verdict, Verdict::Jump(to) | Verdict::Goto(to) if to == drop.entry.0);
-            if is_called && drop.selector.is_none() && self.is_first_verdict(drop.entry) {
-                drop.entry = (chain, position);
-            }
             drop.names_destination |= names_destination;
             *all.drops.entry(drop).or_default() |= is_certain && applies && !all.accepted && !all.returned;
         }

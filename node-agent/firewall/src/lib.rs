@@ -1,23 +1,19 @@
-//! Evaluates the host's own netfilter rules: whether they drop packets that a node needs, and whether they can affect the packets that the
-//! eBPF programs would forward past them. It also keeps the one rule that Skep writes ([`Acceptance`]).
+//! Evaluates the host's own netfilter rules, which Skep never changes: whether they drop packets that a node needs, and whether they can
+//! affect the packets that the eBPF programs would forward past them.
 //!
 //! [`Rules`] are parsed from the output of `nft` and `iptables-save`.
 
-mod accept;
 mod connection;
 mod drops;
 mod evaluate;
 mod flow;
 mod iptables;
 mod legacy;
-pub mod netlink;
 mod nftables;
 mod pod_traffic;
-mod refusal;
-mod routes;
 mod rule;
+mod skipped;
 mod stock;
-mod tables;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -28,14 +24,11 @@ use evaluate::{Outcomes, RuleLocation};
 use flow::{OUTSIDE, Peer};
 use rule::{Chain, Field, Value, Verdict};
 
-pub use accept::{Acceptance, explain_missing_rule};
 pub use connection::Connection;
 pub use flow::{Flow, Hook, Machine, Port, addressed_interfaces, interface_of};
 pub use legacy::legacy_chains;
 pub use pod_traffic::{Effect, PodTraffic};
-pub use refusal::{DropRule, Findings, Refusal, ServicePorts};
-pub use routes::{explain_diversions, interfaces_to};
-pub use tables::{TableFlag, tables_with};
+pub use skipped::{DropRule, ServicePorts};
 
 /// How many of the addresses that rules name are tried as those of other machines.
 const MAX_PEERS: usize = 256;
@@ -43,13 +36,6 @@ const MAX_PEERS: usize = 256;
 /// The programs that list the rules of iptables. They get no arguments: with a table's name, the legacy programs would create that table.
 const IPTABLES: [&str; 4] =
     ["iptables-save", "ip6tables-save", "iptables-legacy-save", "ip6tables-legacy-save"];
-
-/// The command for a program of system administration, whose directories `PATH` may lack.
-fn program(name: &str) -> Command {
-    let mut command = Command::new(name);
-    command.env("PATH", std::env::var("PATH").unwrap_or_default() + ":/usr/sbin:/sbin");
-    command
-}
 
 /// A version of IP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -100,8 +86,6 @@ pub struct Rules {
     tables: BTreeMap<String, Table>,
     /// The chains at the hooks `ingress` and `egress` that are in use. They are not evaluated.
     of_interfaces: Vec<ChainName>,
-    /// The tables that only their owners can change.
-    owned: BTreeSet<String>,
     /// Rules of bridges are not evaluated, but they may mark packets.
     has_bridge_rules: bool,
     /// A program has reported a problem, so rules or parts of them may be missing.
@@ -119,9 +103,11 @@ impl Rules {
     /// as in a container image.
     #[must_use]
     pub fn try_read() -> Option<Self> {
+        // `PATH` may lack the directories of system administration programs.
+        let path = std::env::var("PATH").unwrap_or_default() + ":/usr/sbin:/sbin";
         let (mut is_installed, mut is_incomplete) = (false, false);
-        let mut output_of = |name: &str, words: &[&str]| {
-            let Ok(output) = program(name).args(words).output() else {
+        let mut output_of = |program: &str, words: &[&str]| {
+            let Ok(output) = Command::new(program).args(words).env("PATH", &path).output() else {
                 return String::new();
             };
             // Warnings begin with `#`. A program for a backend that the kernel lacks fails without output.
@@ -135,13 +121,9 @@ impl Rules {
         };
         // `-t` omits the elements of large sets. `-n` would show numbers instead of states and protocols.
         let nftables = output_of("nft", &["-jt", "list", "ruleset"]);
-        let iptables = IPTABLES.map(|name| output_of(name, &[])).concat();
+        let iptables = IPTABLES.map(|program| output_of(program, &[])).concat();
         let mut rules = is_installed.then(|| Self::parse(&nftables, &iptables))?;
         rules.is_incomplete |= is_incomplete;
-        let dormant = tables_with(TableFlag::Dormant).unwrap_or_default();
-        rules.tables.retain(|table, _| !dormant.contains(table));
-        rules.of_interfaces.retain(|chain| !dormant.contains(&chain.table));
-        rules.owned = tables_with(TableFlag::Owned).unwrap_or_default();
         Some(rules)
     }
 
@@ -208,9 +190,8 @@ impl Rules {
 
     /// An address of each network that a rule may accept, or excepts from a drop.
     fn admitted(&self, field: Field) -> impl Iterator<Item = IpAddr> {
-        // Tailscale excepts a range of ChromeOS, in which there are no other machines.
-        let chains = self.tables.values().flatten().filter(|(name, _)| *name != "ts-input");
-        let rules = chains.flat_map(|(_, chain)| chain.rules.iter().flatten());
+        let rules =
+            self.tables.values().flat_map(Table::values).flat_map(|chain| chain.rules.iter().flatten());
         let conditions = rules.flat_map(|rule| {
             rule.conditions.iter().filter(|one| one.negated || rule.verdict != Verdict::Drop)
         });
@@ -278,5 +259,3 @@ impl Rules {
 
 #[cfg(test)]
 mod tests;
-#[cfg(test)]
-mod tests_in_kernel;

@@ -85,10 +85,6 @@ pub(super) struct Chain {
     pub(super) rules: Vec<Vec<Rule>>,
     /// Indexes of the rules that use modules of iptables, whose options `nft` does not show.
     pub(super) with_modules: Vec<usize>,
-    /// The handle of each rule, if `nft` has listed the chain.
-    pub(super) handles: Vec<u64>,
-    /// Whether `iptables-save` has listed all its rules.
-    pub(super) is_of_iptables: bool,
 }
 
 impl Chain {

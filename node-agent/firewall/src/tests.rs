@@ -23,7 +23,7 @@ fn outward() -> Flow {
 }
 
 /// A connection from a pod to the node's DNS server.
-pub(super) fn dns() -> Flow {
+fn dns() -> Flow {
     machine().received().remove(0)
 }
 
@@ -186,18 +186,14 @@ fn nft_verdict_maps_are_evaluated_and_unknown_matches_leave_doubt() {
     }
 }
 
-fn pods() -> [ipnet::IpNet; 2] {
-    ["10.244.0.0/16", "fd00:10:244::/56"].map(|cidr| cidr.parse().unwrap())
-}
-
-/// Whether rules are bypassed; and the problems if they are, or else what is beside the refusal.
+/// Whether rules are bypassed, and the problems if they are.
 fn bypass(rules: &Rules) -> (bool, String) {
+    let pods = ["10.244.0.0/16", "fd00:10:244::/56"].map(|cidr| cidr.parse().unwrap());
     let uplinks = ["eth0", "docker0"].map(str::to_owned);
-    match rules.refusal(&pods(), &uplinks, &[]) {
-        Some(Refusal::Alone(_)) => (true, rules.explain_allow_lists(&pods(), &uplinks).join("\n")),
-        Some(Refusal::Beside(other)) => (false, other),
-        None => (false, String::new()),
-    }
+    (
+        rules.reason_to_bypass(&pods, &uplinks).is_some(),
+        rules.explain_skipped(&pods, &uplinks, &[]).join("\n"),
+    )
 }
 
 /// A table with all base chains, and the chain `DENY`, which drops everything.
@@ -224,7 +220,7 @@ fn firewalls_as_installed_are_bypassed_without_a_problem() {
 }
 
 #[test]
-fn other_rules_cause_no_bypass_and_end_one() {
+fn other_rules_cause_no_bypass_and_are_named_beside_one() {
     let accepting = "-A FORWARD -s 10.244.0.0/16 -j ACCEPT\n-A FORWARD -d 10.244.0.0/16 -j ACCEPT";
     for (chain, rule) in [
         ("PREROUTING", "-s 198.51.100.0/24 -j DROP"),
@@ -236,72 +232,31 @@ fn other_rules_cause_no_bypass_and_end_one() {
         ("FORWARD", "-p tcp -g DENY"),
         ("FORWARD", "-j NFQUEUE --queue-num 1"),
         ("POSTROUTING", "-d 192.0.2.9/32 -j DROP"),
-        ("POSTROUTING", "-s 10.244.0.0/16 -o wg0 -j MASQUERADE"),
-        ("PREROUTING", "-j MARK --set-mark 4"),
-        ("FORWARD", "-p tcp -j LOG"),
     ] {
         let own =
             table("mangle", &format!(":FORWARD DROP\n-A {chain} {rule}\n{accepting}\n-A FORWARD -j DENY"));
         assert!(!bypass(&iptables(&own)).0, "{rule}");
         let (is_bypassed, problems) = bypass(&iptables(&(own + DOCKER)));
-        assert!(!is_bypassed && problems.contains(rule), "{rule}: {problems}");
+        assert!(is_bypassed && problems.contains(rule), "{rule}: {problems}");
     }
     let only_https = table("mangle", ":FORWARD DROP\n-A FORWARD -p tcp --dport 443 -j ACCEPT") + DOCKER;
-    assert_eq!(
-        bypass(&iptables(&only_https)),
-        (false, "policy drop, chain FORWARD of table ip mangle".to_owned())
-    );
-    for (stock, chain) in [(DOCKER, "DOCKER-USER"), (UFW, "ufw-user-forward")] {
-        let rule = "-d 203.0.113.9/32 -j DROP";
-        let other = format!("rule `{rule}`, chain {chain} of table ip filter");
-        assert_eq!(bypass(&with_first(stock, chain, rule)), (false, other));
-    }
+    assert!(bypass(&iptables(&only_https)).1.contains("(policy drop, in chain FORWARD of table ip mangle)"));
+    let twice = table("filter", "-A FORWARD -j DROP\n-A FORWARD -p tcp -j ACCEPT\n-A FORWARD -j DROP");
+    assert!(bypass(&iptables(&twice)).1.contains("(rule `-j DROP`, in chain FORWARD"));
+    let bans: Vec<_> = (0..40).map(|host| format!("-A FORWARD -s 192.0.2.{host} -j DROP")).collect();
+    assert!(bypass(&iptables(&table("filter", &bans.join("\n")))).1.contains(", and 8 more, in chain"));
 }
 
 #[test]
-fn rules_that_are_not_read_end_a_bypass() {
-    let early = serde_json::json!({"nftables": [
+fn rules_that_are_not_read_are_named_beside_a_bypass() {
+    let early = nftables(serde_json::json!([
         {"chain": {"family": "netdev", "table": "t", "name": "c", "hook": "ingress", "policy": "accept"}},
         {"rule": {"family": "netdev", "table": "t", "chain": "c", "handle": 2, "expr": [{"drop": null}]}},
-    ]});
-    assert_eq!(
-        bypass(&Rules::parse(&early.to_string(), DOCKER)),
-        (false, "chain c of table netdev t".to_owned())
-    );
+    ]));
+    assert!(bypass(&early).1.contains("cannot evaluate, in chain c of table netdev t"));
     assert!(bypass(&Rules::parse("{\"nftables\": [", DOCKER)).1.contains("fail to list"));
     let used = [ChainName { table: "ip raw".to_owned(), chain: "PREROUTING".to_owned() }];
-    let refusal = iptables(DOCKER).refusal(&pods(), &["eth0".to_owned()], &used);
-    assert_eq!(refusal, Some(Refusal::Beside(used[0].to_string())));
-}
-
-#[test]
-fn tailscale_causes_no_problem_and_its_snat_is_named() {
-    let uplinks = ["eth0", "tailscale0"].map(str::to_owned);
-    for policy in ["FORWARD ACCEPT", "FORWARD DROP"] {
-        for has_snat in [true, false] {
-            let text = include_str!("fixtures/tailscale.txt").replace("FORWARD ACCEPT", policy);
-            let rules = iptables(
-                &text
-                    .lines()
-                    .filter(|line| has_snat || !line.contains("MASQ"))
-                    .collect::<Vec<_>>()
-                    .join("\n"),
-            );
-            let found = rules.explain_forwarded(&rules.acceptance(&pods(), &uplinks), &pods(), &uplinks);
-            assert!(
-                found.problems.is_empty() && rules.explain_allow_lists(&pods(), &uplinks).is_empty(),
-                "{found:?}"
-            );
-            let advice: Vec<bool> =
-                found.warnings.iter().map(|one| one.contains("--snat-subnet-routes=false")).collect();
-            assert_eq!(advice, Vec::from_iter(has_snat.then_some(true)), "{found:?}");
-        }
-    }
-    let docker = iptables(DOCKER);
-    assert_eq!(
-        docker.explain_forwarded(&docker.acceptance(&pods(), &uplinks), &pods(), &uplinks),
-        Findings::default()
-    );
+    assert!(Rules::default().explain_skipped(&[], &[], &used)[0].contains("PREROUTING of table ip raw"));
 }
 
 #[test]

@@ -19,10 +19,12 @@ pub(crate) enum HostRouting {
 pub(super) enum Kind {
     /// Rules may apply to them, unless they go from a pod to a pod.
     RulesForOthers,
-    /// The firewall refuses to forward by default, and has nothing else but stock rules.
-    Refusal,
     /// Rules may apply to any of them.
     Rules,
+    /// The firewall refuses to forward by default, so pods have a network only if it is bypassed.
+    Drop,
+    /// IPsec protects them: pods rather have no network than send plain text.
+    Encryption,
 }
 
 /// Something on the host that only packets on the kernel's path pass.
@@ -47,17 +49,17 @@ pub(super) fn choose(setting: HostRouting, found: Option<&Finding>) -> (Forwardi
         (HostRouting::Auto, Some(Finding { kind: Kind::RulesForOthers, name })) => {
             (Forwarding::BetweenPods, format!("only between pods: {name} may apply to their other packets"))
         }
-        (HostRouting::Auto, Some(Finding { kind: Kind::Refusal, name })) => {
-            (Forwarding::Bypass, format!("the host's firewall only refuses to forward by default ({name})"))
+        (HostRouting::Auto, Some(Finding { kind: Kind::Drop, name })) => {
+            (Forwarding::Bypass, format!("the host's firewall would drop packets of pods ({name})"))
         }
-        (HostRouting::Auto, Some(Finding { kind: Kind::Rules, name })) => {
+        (HostRouting::Auto, Some(Finding { kind: Kind::Rules | Kind::Encryption, name })) => {
             (Forwarding::Kernel, format!("{name} may apply to packets of pods"))
         }
     }
 }
 
 /// The findings of successive checks, without the gaps of a firewall that is reloaded.
-#[derive(Clone, Debug, Default)]
+#[derive(Debug, Default)]
 pub(super) struct Debounced {
     found: Option<Finding>,
     /// Since when checks have found less than that.
@@ -76,7 +78,7 @@ impl Debounced {
 
     /// Whether only the evaluation of rules keeps packets on the path of the eBPF programs.
     pub(super) fn relies_on_evaluation(&self) -> bool {
-        self.found.as_ref().is_none_or(|found| found.kind < Kind::Rules)
+        self.found.as_ref().is_none_or(|found| found.kind == Kind::RulesForOthers)
     }
 
     /// Whether another check has to confirm the last one.
@@ -89,7 +91,7 @@ impl Debounced {
 mod tests {
     use super::*;
     use Forwarding::{BetweenPods, Bypass, Ebpf, Kernel};
-    use Kind::{Refusal, Rules, RulesForOthers};
+    use Kind::{Drop, Encryption, Rules, RulesForOthers};
 
     fn finding(kind: Kind) -> Finding {
         Finding { kind, name: "chain a".to_owned() }
@@ -98,12 +100,13 @@ mod tests {
     #[test]
     fn setting_overrides_the_findings() {
         for (setting, expected) in [
-            (HostRouting::Auto, [Ebpf, BetweenPods, Bypass, Kernel]),
-            (HostRouting::Ebpf, [Ebpf, Bypass, Bypass, Bypass]),
-            (HostRouting::Kernel, [Kernel; 4]),
+            (HostRouting::Auto, [Ebpf, BetweenPods, Kernel, Bypass, Kernel]),
+            (HostRouting::Ebpf, [Ebpf, Bypass, Bypass, Bypass, Bypass]),
+            (HostRouting::Kernel, [Kernel; 5]),
         ] {
-            for (kind, expected) in
-                [None, Some(RulesForOthers), Some(Refusal), Some(Rules)].into_iter().zip(expected)
+            for (kind, expected) in [None, Some(RulesForOthers), Some(Rules), Some(Drop), Some(Encryption)]
+                .into_iter()
+                .zip(expected)
             {
                 let (path, reason) = choose(setting, kind.map(finding).as_ref());
                 assert_eq!(path, expected, "{setting:?} {kind:?}");
@@ -118,19 +121,19 @@ mod tests {
         let (mut debounced, began) = (Debounced::default(), Instant::now());
         for (second, found, counts) in [
             (0, None, None),
-            (1, Some(Refusal), Some(Refusal)),
-            (2, Some(Rules), Some(Rules)),
+            (1, Some(Rules), Some(Rules)),
+            (2, Some(Drop), Some(Drop)),
             // Two reloads.
-            (20, None, Some(Rules)),
-            (25, Some(Refusal), Some(Rules)),
-            (29, Some(Rules), Some(Rules)),
-            (40, None, Some(Rules)),
-            (41, Some(Rules), Some(Rules)),
-            // The administrator's rules are deleted, and then the firewall is turned off.
-            (50, Some(Refusal), Some(Rules)),
-            (60, Some(Refusal), Some(Refusal)),
-            (61, None, Some(Refusal)),
-            (70, None, Some(Refusal)),
+            (20, None, Some(Drop)),
+            (25, Some(Rules), Some(Drop)),
+            (29, Some(Drop), Some(Drop)),
+            (40, None, Some(Drop)),
+            (41, Some(Drop), Some(Drop)),
+            // The firewall accepts packets of pods, and then it is turned off.
+            (50, Some(Rules), Some(Drop)),
+            (60, Some(Rules), Some(Rules)),
+            (61, None, Some(Rules)),
+            (70, None, Some(Rules)),
             (71, None, None),
         ] {
             let result = debounced.update(found.map(finding), began + Duration::from_secs(second));

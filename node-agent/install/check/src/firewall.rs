@@ -1,10 +1,9 @@
-//! Finds firewall rules that drop packets which this machine needs, and rules that drop packets but do not apply to node ports.
+//! Finds firewall rules that drop packets which this machine needs, and rules that drop packets but do not apply to pods or node ports.
+//! Skep writes no firewall rules, so the user has to change them.
 
-use crate::{Part, Problems, ranges};
+use crate::{Part, Problems};
 use skep_base::cidr::IpNet;
-use skep_firewall::{
-    Acceptance, Findings, Machine, Port, Refusal, Rules, ServicePorts, addressed_interfaces, interface_of,
-};
+use skep_firewall::{Machine, Port, Rules, ServicePorts, addressed_interfaces, interface_of};
 use skep_host::address;
 use skep_host::record::Role;
 use skep_host::servers::peer_address;
@@ -55,49 +54,52 @@ pub(super) fn check(
     let machine = Machine { uplink, address, pods, from_pods: &from_pods, from_machines: &from_machines };
     let rules = Rules::read();
     let flows = [machine.received(), machine.sent(&to_machines)].concat();
+    let blocked = rules.explain_drops(&flows).into_iter();
     let forwarding = Forwarding {
         routing: &settings.text_or_default("host-routing"),
         node_ports: &settings.text_or_default("service-node-port-range"),
-        pods: &ranges::of_pods(cluster),
+        cidrs: &cluster.cluster_cidr,
         uplinks: &settings.text("uplink").map_or_else(addressed_interfaces, |name| vec![name]),
     };
     // Another CNI plugin has rules of its own for pods.
-    let forwarded = if settings.has_external_network() {
-        Findings::default()
-    } else {
-        forwarding.findings(&rules, address.into())
-    };
-    rules.explain_drops(&flows).into_iter().chain(forwarded.problems).for_each(|text| problems.warning(text));
-    rules.explain_doubt(&flows).into_iter().chain(forwarded.warnings).for_each(|text| problems.doubt(text));
+    let forwarded =
+        if settings.has_external_network() { Vec::new() } else { forwarding.problems(&rules, &machine) };
+    let all = blocked.chain(rules.explain_doubt(&flows)).chain(forwarded);
+    all.for_each(|message| problems.warning(message));
 }
 
 /// The settings that decide which rules forwarded packets pass.
 struct Forwarding<'a> {
     routing: &'a str,
     node_ports: &'a str,
-    pods: &'a [IpNet],
+    cidrs: &'a str,
     uplinks: &'a [String],
 }
 
 impl Forwarding<'_> {
-    /// What the rules do once the agent has added its accept rule.
-    fn findings(&self, rules: &Rules, address: IpAddr) -> Findings {
-        let (pods, uplinks) = (self.pods, self.uplinks);
-        let mut all = match (self.routing, rules.refusal(pods, uplinks, &[])) {
-            ("ebpf", _) => return Findings::default(),
-            ("kernel", _) => rules.explain_forwarded(&Acceptance::default(), pods, uplinks),
-            (_, Some(Refusal::Alone(_))) => Findings::default(),
-            _ => rules.explain_forwarded(&rules.acceptance(pods, uplinks), pods, uplinks),
+    fn problems(&self, rules: &Rules, machine: &Machine<'_>) -> Vec<String> {
+        let pods: Vec<IpNet> = self.cidrs.split(',').filter_map(|cidr| cidr.trim().parse().ok()).collect();
+        let flows = machine.forwarded();
+        let blocked = flows.iter().find_map(|flow| rules.explain_drop(flow));
+        let mut all = match self.routing {
+            "ebpf" => return Vec::new(),
+            "kernel" => Vec::from_iter(blocked.or_else(|| rules.explain_doubt(&flows))),
+            _ if rules.reason_to_bypass(&pods, self.uplinks).is_some() => {
+                rules.explain_skipped(&pods, self.uplinks, &[])
+            }
+            _ => Vec::from_iter(blocked),
         };
-        if self.routing != "kernel" {
-            all.problems.extend(rules.explain_allow_lists(pods, uplinks));
-        }
         let ports = self
             .node_ports
             .split_once('-')
             .and_then(|(first, last)| first.parse().ok().zip(last.parse().ok()));
-        let ports = ports.map(|ports| ServicePorts { address, protocol: None, ports, may_keep_port: false });
-        all.problems.extend(rules.explain_ineffective(ports.as_slice()));
+        let ports = ports.map(|ports| ServicePorts {
+            address: machine.address.into(),
+            protocol: None,
+            ports,
+            may_keep_port: false,
+        });
+        all.extend(rules.explain_ineffective(ports.as_slice()));
         all
     }
 }
@@ -108,25 +110,27 @@ mod tests {
 
     #[test]
     fn a_rule_that_drops_applies_or_is_named() {
-        let (pods, uplinks) = (["10.244.0.0/16".parse().unwrap()], ["eth0".to_owned()]);
+        let (cidrs, uplinks) = ("10.244.0.0/16", ["eth0".to_owned()]);
+        let machine = Machine {
+            uplink: "eth0",
+            address: [192, 0, 2, 10].into(),
+            pods: cidrs.parse().unwrap(),
+            from_pods: &[],
+            from_machines: &[],
+        };
         for (routing, policy, condition, expected) in [
             ("auto", "ACCEPT", "-s 198.51.100.0/24", ""),
             ("auto", "ACCEPT", "-s 10.0.0.0/8", "traffic of pods is blocked"),
             ("auto", "ACCEPT", "-p tcp --dport 30080", "cannot close a node port"),
-            ("auto", "DROP", "-s 198.51.100.0/24", ""),
-            ("auto", "DROP", "-s 10.0.0.0/8", "is blocked by the host's firewall (rule `-s 10.0.0.0/8"),
-            ("auto", "DROP", "-m set --match-set bans src", ""),
-            ("auto", "DROP", "-i eth0 ! -s 192.0.2.0/24", ""),
+            ("auto", "DROP", "-s 198.51.100.0/24", "(rule `-s 198.51.100.0/24 -j DROP`, in chain PREROUTING"),
             ("kernel", "DROP", "-s 198.51.100.0/24", "is blocked by the host's firewall (policy drop"),
             ("ebpf", "DROP", "-s 198.51.100.0/24", ""),
         ] {
             let text = format!(
                 "*mangle\n:PREROUTING ACCEPT\n:FORWARD {policy}\n-A PREROUTING {condition} -j DROP\n"
             );
-            let forwarding =
-                Forwarding { routing, node_ports: "30000-32767", pods: &pods, uplinks: &uplinks };
-            let found =
-                forwarding.findings(&Rules::parse("", &text), [192, 0, 2, 10].into()).problems.concat();
+            let forwarding = Forwarding { routing, node_ports: "30000-32767", cidrs, uplinks: &uplinks };
+            let found = forwarding.problems(&Rules::parse("", &text), &machine).concat();
             assert!(
                 found.contains(expected) && found.is_empty() == expected.is_empty(),
                 "{routing} {text}: {found}"

@@ -1,9 +1,10 @@
 //! The IPsec policies that the kernel looks up when it forwards a packet. Constants are from `linux/xfrm.h`.
 
+use super::netlink::{bytes, dump, value};
+use super::{IPV4, IPV6};
 use crate::addresses::subnet;
 use rtnetlink::sys::protocols::NETLINK_XFRM;
 use skep_base::cidr::IpNet;
-use skep_firewall::netlink::{IPV4, IPV6, bytes, dump, value};
 use std::io;
 use std::net::IpAddr;
 
@@ -34,11 +35,17 @@ pub(super) struct Policy {
     pub(super) family: u8,
     source: IpNet,
     destination: IpNet,
+    is_outbound: bool,
 }
 
 impl Policy {
     pub(super) fn name(&self) -> String {
         format!("the IPsec policy from {} to {}", self.source, self.destination)
+    }
+
+    /// Whether it selects packets that are sent from this range.
+    pub(super) fn protects(&self, range: &IpNet) -> bool {
+        self.is_outbound && (self.source.contains(range) || range.contains(&self.source))
     }
 }
 
@@ -62,5 +69,5 @@ fn parse(message: &[u8]) -> Option<Policy> {
     };
     let [to, from] = bytes(message, PREFIX_LENGTHS)?;
     let (source, destination) = (range(SOURCE, from)?, range(DESTINATION, to)?);
-    Some(Policy { family, source, destination })
+    Some(Policy { family, source, destination, is_outbound: direction == OUT })
 }

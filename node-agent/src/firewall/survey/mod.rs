@@ -3,26 +3,27 @@
 
 mod ingress;
 mod ipsec;
+mod netlink;
 mod nftables;
+mod routes;
 mod routing_rules;
 
 use super::choice::{Finding, Kind};
 use crate::routes::TUNNEL_NAMES;
 use skep_base::cidr::IpNet;
-use skep_firewall::netlink::IPV6;
-use skep_firewall::{ChainName, IpFamily, PodTraffic, Refusal, Rules, interfaces_to, legacy_chains};
+use skep_firewall::{ChainName, IpFamily, PodTraffic, Rules, legacy_chains};
 use std::io;
+
+// Address families, which netfilter numbers alike.
+const IPV4: u8 = 2;
+const IPV6: u8 = 10;
 
 /// Looks for one kind of rules, and returns the name of the first.
 type Search = fn(&Survey) -> io::Result<Option<String>>;
 
-/// The kinds of rules other than netfilter's.
-const SEARCHES: [(&str, Search); 4] = [
-    ("IPsec", Survey::ipsec),
-    ("policy routing", Survey::routing_rules),
-    ("tc", Survey::ingress),
-    ("IPVS", |_| ipvs()),
-];
+/// The kinds of rules other than IPsec policies and netfilter's.
+const SEARCHES: [(&str, Search); 3] =
+    [("policy routing", Survey::routing_rules), ("tc", Survey::ingress), ("IPVS", |_| ipvs())];
 
 /// Where packets of pods can be.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -55,26 +56,16 @@ impl Surveyed {
         [&self.nftables[..], &self.legacy].concat()
     }
 
-    /// The finding that takes precedence, given the rules of the chains. `own` is the interface with the node's address.
-    pub(super) fn find(
-        self,
-        rules: &Rules,
-        refusal: Option<Refusal>,
-        own: &str,
-        tunnel_port: u16,
-    ) -> Option<Finding> {
+    /// The finding that takes precedence, given the rules of the chains. `own` is the interface with the node's address. Whether rules
+    /// certainly drop packets is not evaluated.
+    pub(super) fn find(self, rules: &Rules, own: &str, tunnel_port: u16) -> Option<Finding> {
         let chains = self.chains();
         let Survey { pods, interfaces } = self.survey;
         if self.found.is_some() || chains.is_empty() {
             return self.found;
         }
-        match refusal {
-            Some(Refusal::Alone(name)) => return Some(Finding { kind: Kind::Refusal, name }),
-            Some(Refusal::Beside(name)) => return Some(Finding { kind: Kind::Rules, name }),
-            None => {}
-        }
         // Nodes that join later are reached by the tunnel or by the node's own network.
-        let routed = interfaces_to(&pods);
+        let routed = routes::interfaces_to(&pods);
         let leads_to_pods = |name: &&String| {
             *name == own
                 || TUNNEL_NAMES.contains(&name.as_str())
@@ -93,7 +84,8 @@ impl Surveyed {
 impl Survey {
     /// Surveys this network namespace.
     pub(super) fn run(&self) -> Surveyed {
-        let found = self.first(&SEARCHES);
+        let ipsec = self.ipsec().unwrap_or_else(|error| Some(unreadable("IPsec", &error)));
+        let found = ipsec.or_else(|| self.first(&SEARCHES));
         match self.nftables().and_then(|nftables| Ok((nftables, self.legacy()?))) {
             Ok((nftables, legacy)) => Surveyed { survey: self.clone(), found, nftables, legacy },
             Err(error) => {
@@ -114,8 +106,12 @@ impl Survey {
         family != IPV6 || self.pods.iter().any(|range| range.addr().is_ipv6())
     }
 
-    fn ipsec(&self) -> io::Result<Option<String>> {
-        Ok(ipsec::policies()?.into_iter().find(|policy| self.has(policy.family)).map(|policy| policy.name()))
+    fn ipsec(&self) -> io::Result<Option<Finding>> {
+        let finding = |policy: ipsec::Policy| {
+            let protects_pods = self.pods.iter().any(|range| policy.protects(range));
+            Finding { kind: if protects_pods { Kind::Encryption } else { Kind::Rules }, name: policy.name() }
+        };
+        Ok(ipsec::policies()?.into_iter().filter(|policy| self.has(policy.family)).map(finding).max())
     }
 
     fn nftables(&self) -> io::Result<Vec<ChainName>> {

@@ -10,9 +10,7 @@ const FILTER: &str = "bpf bytecode '1,6 0 0 0'";
 fn survey(pods: &[&str]) -> Option<Finding> {
     let pods = pods.iter().map(|range| parse_subnet(range).unwrap()).collect();
     let survey = Survey { pods, interfaces: ["gone", "eth0", "eth1"].map(str::to_owned).into() };
-    let (surveyed, rules) = (survey.run(), Rules::read());
-    let refusal = rules.refusal(&survey.pods, &survey.interfaces, &surveyed.chains());
-    surveyed.find(&rules, refusal, "eth0", 4789)
+    survey.run().find(&Rules::read(), "eth0", 4789)
 }
 
 fn run(script: &str) {
@@ -70,10 +68,7 @@ fn rules_for_forwarded_packets_are_found() {
             run(&script);
             let is_ipv6 = name.contains('6');
             let found = survey(DUAL_STACK).expect(&script);
-            let refuses = name.to_lowercase().contains("forward") || script.contains("hook forward");
-            let is_alone = refuses && script.to_lowercase().contains("drop") && !is_ipv6;
-            let kind = if is_alone { Kind::Refusal } else { Kind::Rules };
-            assert!(found.kind == kind && found.name.ends_with(&name), "{script}: {found:?}");
+            assert!(found.kind == Kind::Rules && found.name.ends_with(&name), "{script}: {found:?}");
             assert_eq!(survey(&DUAL_STACK[..1]).is_none(), is_ipv6, "{script}");
         });
     }
@@ -113,7 +108,6 @@ fn rules_that_both_paths_pass_or_skip_do_not_count() {
             chain("ip6", "output", "counter;"),
             chain("bridge", "forward", "counter;"),
             chain("arp", "input", "counter;"),
-            chain("inet", "forward", "policy drop;").replace(" t {", " idle { flags dormant;"),
             "nft add rule inet t c counter; nft flush chain inet t c".to_owned(),
             format!("tc qdisc add dev eth0 clsact; tc filter add dev eth0 egress {FILTER}"),
             format!("tc qdisc add dev other clsact; tc filter add dev other ingress {FILTER}"),
@@ -135,31 +129,19 @@ fn rules_that_both_paths_pass_or_skip_do_not_count() {
 }
 
 #[test]
-fn anything_beside_a_refusal_ends_the_bypass() {
-    let xfrm = |from: &str, to: &str, rest: &str| {
-        (
-            format!("ip xfrm policy add src {from} dst {to} dir {rest}"),
-            format!("the IPsec policy from {from} to {to}"),
-        )
-    };
-    let others = [
-        xfrm("10.244.1.0/24", "10.244.2.0/24", &format!("out {ESP}")),
-        xfrm("0.0.0.0/0", "198.51.100.0/24", &format!("out {ESP}")),
-        xfrm("fd00::/8", "::/0", "out action block"),
-        xfrm("192.0.2.1/32", "0.0.0.0/0", &format!("out {ESP}")),
-        xfrm("0.0.0.0/0", "192.0.2.1/32", &format!("fwd {ESP}")),
-    ];
-    let rules = rules_for_forwarded_packets()
-        .into_iter()
-        .filter(|(script, _)| !script.to_lowercase().contains("drop"));
-    for (script, name) in others.into_iter().chain(rules) {
+fn ipsec_policies_for_packets_from_pods_take_precedence() {
+    for (from, to, rest, kind) in [
+        ("10.244.1.0/24", "10.244.2.0/24", format!("out {ESP}"), Kind::Encryption),
+        ("0.0.0.0/0", "198.51.100.0/24", format!("out {ESP}"), Kind::Encryption),
+        ("fd00::/8", "::/0", "out action block".to_owned(), Kind::Encryption),
+        ("192.0.2.1/32", "0.0.0.0/0", format!("out {ESP}"), Kind::Rules),
+        ("0.0.0.0/0", "192.0.2.1/32", format!("fwd {ESP}"), Kind::Rules),
+    ] {
         isolated(async move || {
-            interface("eth0", "192.0.2.1/24").await;
-            run(&chain("ip", "forward", "policy drop;").replace(" t ", " refusing "));
-            assert_eq!(survey(DUAL_STACK).map(|found| found.kind), Some(Kind::Refusal));
-            run(&script);
-            let found = survey(DUAL_STACK).expect(&script);
-            assert!(found.kind == Kind::Rules && found.name.ends_with(&name), "{script}: {found:?}");
+            run(&chain("ip", "forward", "policy drop;"));
+            run(&format!("ip xfrm policy add src {from} dst {to} dir {rest}"));
+            let name = format!("the IPsec policy from {from} to {to}");
+            assert_eq!(survey(DUAL_STACK), Some(Finding { kind, name }), "{rest}");
         });
     }
 }

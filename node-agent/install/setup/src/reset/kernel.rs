@@ -1,7 +1,6 @@
-//! Removes a node's objects in the kernel: eBPF programs, interfaces, routes, the accept rule, cgroups.
+//! Removes a node's objects in the kernel: eBPF programs, interfaces, routes, cgroups.
 
 use super::{Leftovers, mounts};
-use skep_firewall::{Acceptance, Rules};
 use skep_host::entries::{self, names};
 use skep_host::programs::output;
 use skep_machine::Cluster;
@@ -33,11 +32,6 @@ pub(super) fn remove(paths: &Paths, was_node: bool, leftovers: &mut Leftovers) {
         let left = output(paths, "ip", &[family, "route", "show", "table", "all", "proto", PROTOCOL])
             .unwrap_or_default();
         left.lines().for_each(|route| leftovers.add(format!("the route {}", route.trim())));
-    }
-    if paths.is_machine() {
-        for (chain, cause) in Rules::read().keep(&Acceptance::default()) {
-            leftovers.add(format!("the accept rule for pods in {chain}, because {cause}"));
-        }
     }
     if !was_node {
         return;
