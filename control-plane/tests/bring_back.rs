@@ -222,7 +222,9 @@ async fn an_object_comes_back_from_a_snapshot_and_replaces_another_only_on_reque
     let snapshot = |line: &str, code| server.snapshot(&format!("{line} -n shop --from {file}"), code);
     assert_eq!(server.snapshot("get namespace/default -o name", 0), "namespace/default");
     assert!(
-        server.snapshot("bring-back cm/settings -n shop", 1).contains("none of this server's 1 snapshots")
+        server
+            .snapshot("bring-back cm/settings -n shop", 1)
+            .contains("no snapshot or copy of this server has")
     );
     assert!(
         snapshot("get", 0).contains("configmap/settings")
