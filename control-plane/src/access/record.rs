@@ -79,11 +79,19 @@ impl Record {
             (members == [own.member], digests(&own.groups), digests(&self.groups));
         let previous = self.servers.remove(&own.id);
         let mut unused = BTreeSet::new();
+        let is_elsewhere = |name: &String, value: Option<&String>| {
+            let mut others = self
+                .servers
+                .values()
+                .filter(|other| other.member != own.member && members.contains(&other.member));
+            others.any(|other| other.own.get(name) == value)
+        };
         for name in present.keys().chain(stored.keys()).collect::<BTreeSet<_>>() {
             let (line, value) = (present.get(name), stored.get(name));
             let applies = match (previous.as_ref().map(|previous| previous.own.get(name)), line) {
                 (Some(before), Some(_)) => before != line,
-                (Some(before), None) => is_alone && before == value,
+                // Credentials are revoked by removing their flag from all servers.
+                (Some(before), None) => before == value && !is_elsewhere(name, value),
                 (None, Some(_)) => is_alone || value.is_none(),
                 (None, None) => false,
             };
@@ -182,10 +190,14 @@ mod tests {
             ("restarted with that", 3, "three", "c", ALL, "b", 1),
             ("edited", 3, "three", "d", ALL, "d", 2),
             ("restarted with a stale one", 2, "two", "b", ALL, "d", 1),
-            ("removed on one of several", 3, "three", "", ALL, "d", 1),
+            ("given to a second one", 1, "one", "d", ALL, "d", 0),
+            ("removed on one of several", 3, "three", "", ALL, "d", 0),
             ("recovered with a stale one", 1, "two", "b", &[1], "d", 0),
             ("restored without", 1, "new", "", &[1], "d", 0),
             ("restored with another one", 1, "newer", "a", &[1], "a", 0),
+            ("joined with the same", 2, "other", "a", ALL, "a", 0),
+            ("removed on the first", 1, "newer", "", ALL, "a", 0),
+            ("removed on the last that has it", 2, "other", "", ALL, "", 1),
         ] {
             let running = digests(&groups(expected));
             let own = Own { id: id.into(), member, groups: groups(text), running, ..Own::default() };
