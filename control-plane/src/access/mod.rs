@@ -23,7 +23,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// The key of the [`Record`].
-const KEY: &[u8] = b"/skep/access";
+const KEY: &[u8] = skep_apiserver::encryption::ACCESS_KEY;
 /// Time between two looks at the store and at the files.
 const INTERVAL: Duration = Duration::from_secs(2);
 

@@ -59,13 +59,16 @@ impl Keys {
 
     fn sealer(&self, name: &[u8]) -> Option<&Sealer> {
         let rule = match name {
-            // The store's own value: encrypted if any is.
-            b"" => self.rules.iter().find(|rule| rule.sealer.is_some()),
+            // The store's own value, and the servers' files with keys and tokens: encrypted if any is.
+            b"" | ACCESS_KEY => self.rules.iter().find(|rule| rule.sealer.is_some()),
             name => self.rules.iter().find(|rule| name.starts_with(&rule.prefix)),
         };
         rule?.sealer.as_deref()
     }
 }
+
+/// The key in the store of the files that decide on access.
+pub const ACCESS_KEY: &[u8] = b"/skep/access";
 
 /// Encrypts with the keys in force.
 pub(super) struct Cipher {

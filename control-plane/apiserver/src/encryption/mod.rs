@@ -23,6 +23,7 @@ mod seal;
 mod tests;
 mod wire;
 
+pub use cipher::ACCESS_KEY;
 pub use commands::{enable, rotate, status};
 
 use crate::endpoints::Check;

@@ -142,6 +142,17 @@ async fn providers_can_be_exchanged_one_after_the_other() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_files_that_decide_on_access_are_encrypted_like_secrets() {
+    let dir = tempfile::tempdir().unwrap();
+    let settings = settings(dir.path(), None);
+    let (store, _) = open(&settings, config(dir.path())).await.unwrap();
+    let op = Op::Put { key: ACCESS_KEY.to_vec().into(), value: SECRET.repeat(40).into() };
+    store.txn(Txn { compare: Vec::new(), ops: vec![op] }).await.unwrap();
+    store.shutdown().await;
+    assert!(!is_readable(dir.path()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_changed_configuration_applies_to_the_next_write() {
     let dir = tempfile::tempdir().unwrap();
     let settings = |providers: &str| settings(dir.path(), Some(providers));
