@@ -2,9 +2,9 @@
 //!
 //! Each changed default has a file with a rule, and a line in [`RULES`]. The rules go when [`release::OLDEST`] has that default, too.
 
-mod network;
 mod gateway;
 mod keys;
+mod network;
 mod pods;
 
 use serde_json::Value;
