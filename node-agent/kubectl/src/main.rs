@@ -130,8 +130,14 @@ enum Output {
 
 fn main() -> ExitCode {
     let Err(error) = start() else { return ExitCode::SUCCESS };
-    eprintln!("Error: {error:?}");
-    exit::code(&error).into()
+    let code = exit::code(&error);
+    // A finding is no failure of this program, so it gets no backtrace.
+    if code == exit::PROBLEM {
+        eprintln!("Error: {error:#}");
+    } else {
+        eprintln!("Error: {error:?}");
+    }
+    code.into()
 }
 
 fn start() -> Result<()> {

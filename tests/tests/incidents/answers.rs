@@ -71,7 +71,7 @@ impl Shop<'_> {
             };
             bail!("{problem} after {} s; staged: {staged:?}\n{json}", start.elapsed().as_secs());
         }
-        let text = self.why(flags)?;
+        let text = self.why(&format!("{flags} --detailed-exit-code=false"))?;
         let fits = text.lines().count() <= 20 && text.lines().all(|line| line.chars().count() <= 80);
         ensure!(fits, "more than 20 lines of 80 columns:\n{text}");
         Ok(text)
