@@ -27,7 +27,7 @@ pub use overrides::Overrides;
 pub use plugin::Plugin;
 pub use proxy::{Dialer, Proxy};
 pub use proxy_variables::ProxyVariables;
-pub use request::{delete_body, list_path, watch_path, write_path};
+pub use request::{delete_body, list_path, quote, watch_path, write_path};
 pub use response::{MAX_RESPONSE, collect, read_error};
 pub use watch::events as watch_events;
 

@@ -3,8 +3,8 @@
 use crate::{Collection, DeleteOptions, ListOptions, WatchOptions, WriteOptions};
 use serde_json::{Value, json};
 
-/// Percent-encodes a query value.
-pub(super) fn quote(text: &str) -> String {
+/// Percent-encodes a query value, or a segment of a path.
+pub fn quote(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for byte in text.bytes() {
         match byte {

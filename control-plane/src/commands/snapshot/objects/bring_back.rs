@@ -1,12 +1,13 @@
 //! Creates objects of a snapshot in the running cluster, through its API. The work can be repeated after a failure or an interruption.
 
-use super::item::{Item, NAMESPACES, VOLUMES, collection_path, encode_segment, is_deleting, version_path};
+use super::item::{Item, NAMESPACES, VOLUMES, collection_path, is_deleting, version_path};
 use super::plan::{self, AWAITS_OWNERS, Plan, Step};
 use crate::commands::progress::Progress;
 use anyhow::{Result, anyhow, bail};
 use http::Method;
 use serde_json::{Value, json};
 use skep_client::HttpClient;
+use skep_client::net::quote;
 use skep_object::json::{annotation, list, text};
 use skep_object::{Status, local_volumes};
 use skep_settings::snapshot::BringBack;
@@ -278,7 +279,7 @@ impl<'a> Work<'a> {
     /// Creates a claim that can be bound only to its former volume.
     async fn claim(&mut self, item: &Item, mut body: Value) -> Result<()> {
         let name = item.text("/spec/volumeName");
-        let path = format!("/api/v1/persistentvolumes/{}", encode_segment(name));
+        let path = format!("/api/v1/persistentvolumes/{}", quote(name));
         let volume = self.get(&path).await?;
         match plan::reservation(
             item,
@@ -295,7 +296,7 @@ impl<'a> Work<'a> {
                     format!("A later claim of that name has left NEWER data in the volume {other}, which is kept until {end}.")
                 }));
                 if let Some(node) = volume.as_ref().and_then(|volume| annotation(volume, local_volumes::NODE))
-                    && self.get(&format!("/api/v1/nodes/{}", encode_segment(node))).await?.is_none()
+                    && self.get(&format!("/api/v1/nodes/{}", quote(node))).await?.is_none()
                 {
                     self.problems.push(format!(
                         "The data of {item} is on the node {node}, which is gone: join it again."
@@ -321,7 +322,7 @@ impl<'a> Work<'a> {
         let Some(resource) = list(&resources, "resources").iter().find(is_its) else { return Ok(None) };
         let namespace = if resource["namespaced"] == true { item.namespace() } else { "" };
         let collection = collection_path(version, namespace, text(resource, "name"));
-        let live = self.get(&format!("{collection}/{}", encode_segment(text(former, "name")))).await?;
+        let live = self.get(&format!("{collection}/{}", quote(text(former, "name")))).await?;
         Ok(live.filter(|live| !is_deleting(live)).map(|live| {
             let mut reference = former.clone();
             reference["uid"] = live["metadata"]["uid"].clone();

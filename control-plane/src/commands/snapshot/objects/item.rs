@@ -2,6 +2,9 @@
 
 use anyhow::{Context, Result};
 use serde_json::Value;
+use skep_client::Collection;
+use skep_client::net::quote;
+use skep_object::GroupVersion;
 use skep_object::json::{list, text, texts};
 use skep_registry::cache::REGISTRY;
 use skep_store::KeyValue;
@@ -28,15 +31,6 @@ pub(super) fn parts(key: &[u8]) -> Option<(Kind<'_>, Option<&str>)> {
     Some(((parts.next()?, parts.next()?), parts.next().filter(|_| parts.next().is_some())))
 }
 
-/// A name as a part of a path. Names of roles may have almost any character.
-pub(super) fn encode_segment(name: &str) -> String {
-    let encode = |byte: u8| match byte.is_ascii_alphanumeric() || b"-.:".contains(&byte) {
-        true => char::from(byte).to_string(),
-        false => format!("%{byte:02X}"),
-    };
-    name.bytes().map(encode).collect()
-}
-
 /// The path of a version of the API.
 pub(super) fn version_path(api_version: &str) -> String {
     format!("/{}/{api_version}", if api_version.contains('/') { "apis" } else { "api" })
@@ -44,10 +38,9 @@ pub(super) fn version_path(api_version: &str) -> String {
 
 /// The path of a collection.
 pub(super) fn collection_path(api_version: &str, namespace: &str, plural: &str) -> String {
-    match namespace {
-        "" => format!("{}/{plural}", version_path(api_version)),
-        _ => format!("{}/namespaces/{namespace}/{plural}", version_path(api_version)),
-    }
+    let namespace = (!namespace.is_empty()).then(|| namespace.to_owned());
+    let (group_version, resource) = (GroupVersion::parse(api_version), plural.to_owned().into());
+    Collection { group_version, resource, namespace }.path()
 }
 
 impl Item {
@@ -116,7 +109,7 @@ impl Item {
     }
 
     pub(super) fn path(&self) -> String {
-        format!("{}/{}", self.collection(), encode_segment(self.name()))
+        format!("{}/{}", self.collection(), quote(self.name()))
     }
 }
 
