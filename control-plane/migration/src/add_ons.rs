@@ -1,7 +1,7 @@
 //! The parts of the old cluster that Skep has itself, as tables.
 
 use serde_json::Value;
-use skep_object::json::{annotation, list, text};
+use skep_object::json::{annotation, is_deleting, list, text};
 use skep_object::well_known::{ENDPOINTS_MANAGED_BY, SLICE_MANAGED_BY};
 
 pub(crate) const SERVICE_LB: &str = "ServiceLB is replaced by the setting `load-balancer: nodes`.";
@@ -118,7 +118,7 @@ pub(crate) fn is_made_anew(object: &Value) -> bool {
                     .iter()
                     .find(|owner| owner["controller"] == true);
                 let owner = owner.map(|owner| (text(owner, "apiVersion"), text(owner, "kind")));
-                object["metadata"]["deletionTimestamp"].is_string()
+                is_deleting(object)
                     || matches!(owner, Some(("apps/v1", _) | ("v1", "Node" | "ReplicationController")))
             }
             _ => false,

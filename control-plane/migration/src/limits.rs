@@ -5,7 +5,7 @@ use crate::report::name_of;
 use crate::{Report, balancers};
 use serde_json::Value;
 use skep_foreign::replaced;
-use skep_object::json::{annotation, at, list, text, texts};
+use skep_object::json::{annotation, at, is_deleting, list, text, texts};
 
 /// The sources of volumes that the agent mounts, and the other fields of volumes.
 const VOLUME_FIELDS: &str = "configMap csi downwardAPI emptyDir ephemeral hostPath image local nfs persistentVolumeClaim projected \
@@ -107,8 +107,7 @@ fn is_replaced(group: &str, object: &Value) -> bool {
 
 /// Whether a claim was deleted, and a pod that uses it keeps it. The claim of an ephemeral volume ends with its pod in any case.
 pub(crate) fn is_held_back(claim: &Value) -> bool {
-    claim["metadata"]["deletionTimestamp"].is_string()
-        && list(claim, "/metadata/ownerReferences").iter().all(|owner| owner["kind"] != "Pod")
+    is_deleting(claim) && list(claim, "/metadata/ownerReferences").iter().all(|owner| owner["kind"] != "Pod")
 }
 
 fn has_earlier_pods(workload: &Value) -> bool {

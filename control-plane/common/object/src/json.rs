@@ -36,6 +36,11 @@ pub fn annotation<'a>(object: &'a Value, key: &str) -> Option<&'a str> {
     at(object, "/metadata/annotations")?.get(key)?.as_str()
 }
 
+/// Whether an object is being deleted.
+pub fn is_deleting(object: &Value) -> bool {
+    !text(object, "/metadata/deletionTimestamp").is_empty()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -3,7 +3,7 @@
 use super::terms;
 use crate::volume::plan::PROVISIONER;
 use serde_json::{Value, json};
-use skep_object::json::{annotation, list, text, texts};
+use skep_object::json::{annotation, is_deleting, list, text, texts};
 use skep_object::local_volumes::{self, LocalVolumes, NODE, Requests, Terms, read_requests};
 use skep_object::quantity::QuantityFormat;
 use skep_object::volume::class_of;
@@ -213,10 +213,6 @@ impl Claim {
 
 fn deletes_data(volume: &Value) -> bool {
     text(volume, "/spec/persistentVolumeReclaimPolicy") == "Delete"
-}
-
-fn is_deleting(volume: &Value) -> bool {
-    !text(volume, "/metadata/deletionTimestamp").is_empty()
 }
 
 /// Whether the data of a volume is kept only for a while, because its claim is gone. A reference without a UID reserves it for a new one.

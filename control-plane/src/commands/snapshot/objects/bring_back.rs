@@ -1,6 +1,6 @@
 //! Creates objects of a snapshot in the running cluster, through its API. The work can be repeated after a failure or an interruption.
 
-use super::item::{Item, NAMESPACES, VOLUMES, collection_path, is_deleting, version_path};
+use super::item::{Item, NAMESPACES, VOLUMES, collection_path, version_path};
 use super::plan::{self, AWAITS_OWNERS, Plan, Step};
 use crate::commands::progress::Progress;
 use anyhow::{Result, anyhow, bail};
@@ -8,7 +8,7 @@ use http::Method;
 use serde_json::{Value, json};
 use skep_client::HttpClient;
 use skep_client::net::quote;
-use skep_object::json::{annotation, list, text};
+use skep_object::json::{annotation, is_deleting, list, text};
 use skep_object::{Status, local_volumes};
 use skep_settings::snapshot::BringBack;
 use std::collections::HashMap;

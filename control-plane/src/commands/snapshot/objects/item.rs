@@ -5,7 +5,7 @@ use serde_json::Value;
 use skep_client::Collection;
 use skep_client::net::quote;
 use skep_object::GroupVersion;
-use skep_object::json::{list, text, texts};
+use skep_object::json::{is_deleting, list, text, texts};
 use skep_registry::cache::REGISTRY;
 use skep_store::KeyValue;
 use std::fmt;
@@ -111,10 +111,6 @@ impl Item {
     pub(super) fn path(&self) -> String {
         format!("{}/{}", self.collection(), quote(self.name()))
     }
-}
-
-pub(super) fn is_deleting(object: &Value) -> bool {
-    object["metadata"]["deletionTimestamp"].is_string()
 }
 
 /// As kubectl names an object.

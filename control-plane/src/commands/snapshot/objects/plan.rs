@@ -3,9 +3,9 @@
 //! The API gives each object a new UID. An owner that is created first would make its dependents anew, such as empty claims or new
 //! passwords. So dependents come first and have no owners, which keeps the garbage collector away, until their owners exist.
 
-use super::item::{CLAIMS, DEFINITIONS, Item, NAMESPACES, VOLUMES, is_deleting};
+use super::item::{CLAIMS, DEFINITIONS, Item, NAMESPACES, VOLUMES};
 use serde_json::{Value, json};
-use skep_object::json::{annotation, list, text};
+use skep_object::json::{annotation, is_deleting, list, text};
 use skep_object::well_known::{
     BIND_COMPLETED, BOUND_BY_CONTROLLER, ENDPOINTS_MANAGED_BY, PROVISIONED_BY, SELECTED_NODE,
     SLICE_MANAGED_BY,
