@@ -8,3 +8,5 @@ pub(crate) mod recent;
 pub mod reload;
 pub mod reviewer;
 pub mod text;
+
+pub use metrics::digest_label;

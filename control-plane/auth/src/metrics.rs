@@ -60,7 +60,7 @@ pub(crate) fn digest(text: &[u8]) -> [u8; 32] {
 }
 
 /// A digest as a label, in upstream's form; empty for an empty text.
-pub(crate) fn digest_label(text: &[u8]) -> String {
+pub fn digest_label(text: &[u8]) -> String {
     if text.is_empty() {
         return String::new();
     }

@@ -14,14 +14,10 @@ pub const INTERVAL: Duration = Duration::from_secs(5);
 /// The digests of the contents in force, for all files of this process.
 static IN_FORCE: Mutex<BTreeMap<PathBuf, String>> = Mutex::new(BTreeMap::new());
 
-/// The digest of a configuration, as metrics show it.
-pub fn digest(text: &[u8]) -> String {
-    digest_label(text)
-}
-
 /// Whether this process has accepted the present content of a file, and uses it.
 pub fn is_in_force(path: &Path) -> bool {
-    skep_client::text::read_bytes(path).is_ok_and(|text| IN_FORCE.lock().get(path) == Some(&digest(&text)))
+    skep_client::text::read_bytes(path)
+        .is_ok_and(|text| IN_FORCE.lock().get(path) == Some(&digest_label(&text)))
 }
 
 /// Calls `reload` at each look at a file, until its owner is dropped. Needs a runtime.

@@ -19,7 +19,7 @@ pub(super) type Groups = BTreeMap<String, Group>;
 pub(super) type Digests = BTreeMap<String, String>;
 
 pub(super) fn digest(group: &Group) -> String {
-    skep_auth::reload::digest(json!(group).to_string().as_bytes())
+    skep_auth::digest_label(json!(group).to_string().as_bytes())
 }
 
 pub(super) fn digests(groups: &Groups) -> Digests {
