@@ -17,10 +17,11 @@ use record::{Own, digest, digests};
 use skep_auth::reload::is_in_force;
 use skep_object::Status;
 use skep_settings::shared::{AUDIT_DESTINATION, AUDIT_POLICY, LIVE, group_of};
-use skep_store::Store;
+use skep_store::{KeyValue, MemberId, Revision, Store};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use tokio::task::{JoinError, spawn_blocking};
 
 /// The key of the [`Record`].
 const KEY: &[u8] = skep_apiserver::encryption::ACCESS_KEY;
@@ -62,6 +63,8 @@ pub(crate) struct Access {
     dir: PathBuf,
     own: Own,
     live: Vec<Live>,
+    /// The version of the record and the members, if nothing is left to do for them.
+    settled: Option<(Option<Revision>, Vec<MemberId>)>,
 }
 
 impl Access {
@@ -124,30 +127,43 @@ impl Access {
         let mut flags = flags.clone();
         flags.given.retain(|flag, _| group_of(flag).is_none());
         flags.given.extend(shared);
-        Ok((Access { store: store.clone(), dir, own, live }, flags))
+        Ok((Access { store: store.clone(), dir, own, live, settled: None }, flags))
     }
 
     /// Records what this server has and uses, unless no server of the cluster has such flags.
     pub(crate) async fn publish(&self) -> Result<Record, Status> {
-        let reported = |stored: Option<&skep_store::KeyValue>| {
-            let mut record = Record::decode(stored).map_err(Status::internal)?;
-            record.report(&self.own, &members(&self.store));
-            Ok::<_, Status>(record)
-        };
-        let stored = self.store.get(KEY);
-        let record = reported(stored.as_ref())?;
-        let is_current = match &stored {
-            Some(stored) => Record::decode(Some(stored)).is_ok_and(|stored| stored == record),
-            None => self.own.groups.is_empty(),
-        };
-        if is_current { Ok(record) } else { stored_settings::change(&self.store, KEY, reported).await }
+        match self.published(self.store.get(KEY).as_ref())? {
+            Some(record) => Ok(record),
+            None => self.write().await,
+        }
+    }
+
+    /// The record with this server's report; none if that has to be written.
+    fn published(&self, stored: Option<&KeyValue>) -> Result<Option<Record>, Status> {
+        let former = Record::decode(stored).map_err(Status::internal)?;
+        let record = self.reported(former.clone());
+        let is_current = if stored.is_some() { record == former } else { self.own.groups.is_empty() };
+        Ok(is_current.then_some(record))
+    }
+
+    fn reported(&self, mut record: Record) -> Record {
+        record.report(&self.own, &members(&self.store));
+        record
+    }
+
+    async fn write(&self) -> Result<Record, Status> {
+        let changed = stored_settings::change(&self.store, KEY, |stored| {
+            Ok(self.reported(Record::decode(stored).map_err(Status::internal)?))
+        });
+        changed.await
     }
 
     /// Publishes the edits of this server's files, and follows those of the others.
     pub(crate) async fn run(mut self) {
         let mut failure = None;
-        loop {
-            let outcome = self.step().await.err().map(|error| format!("{error:#}"));
+        while let Ok((this, outcome)) = self.step().await {
+            self = this;
+            let outcome = outcome.err().map(|error| format!("{error:#}"));
             if let Some(error) = outcome.as_ref().filter(|_| outcome != failure) {
                 tracing::warn!(error, "cannot share the files that decide on access; retrying");
             }
@@ -156,7 +172,37 @@ impl Access {
         }
     }
 
-    async fn step(&mut self) -> Result<()> {
+    /// Does all work with files outside the runtime.
+    async fn step(mut self) -> Result<(Self, Result<()>), JoinError> {
+        let (must_write, mut this) = spawn_blocking(move || (self.look(), self)).await?;
+        if !matches!(must_write, Ok(true)) {
+            return Ok((this, must_write.map(drop)));
+        }
+        let written = this.write().await.map_err(anyhow::Error::from);
+        let follow = move || {
+            let followed = written.and_then(|record| this.follow(&record));
+            (this, followed.map(drop))
+        };
+        spawn_blocking(follow).await
+    }
+
+    /// Looks at the files and follows the record. Returns true instead if this server's report has to be written first.
+    fn look(&mut self) -> Result<bool> {
+        self.read_edits()?;
+        let stored = self.store.get(KEY);
+        let present = Some((stored.as_ref().map(|stored| stored.mod_revision), members(&self.store)));
+        if self.settled != present {
+            self.settled = None;
+            let Some(record) = self.published(stored.as_ref())? else { return Ok(true) };
+            if self.follow(&record)? {
+                self.settled = present;
+            }
+        }
+        Ok(false)
+    }
+
+    /// Links the own files that were edited, and takes those that are in force into the report.
+    fn read_edits(&mut self) -> Result<()> {
         for live in &mut self.live {
             let Some((file, group)) = &mut live.own else { continue };
             let flags = Flags::from([(live.name.to_owned(), vec![file.clone().into_os_string()])]);
@@ -171,9 +217,15 @@ impl Access {
                 live.is_edited = false;
                 self.own.groups.insert(live.name.to_owned(), group.clone());
                 self.own.running.insert(live.name.to_owned(), digest(group));
+                self.settled = None;
             }
         }
-        let record = self.publish().await?;
+        Ok(())
+    }
+
+    /// Links the files of the record. Returns whether the report has all of them as running already.
+    fn follow(&mut self, record: &Record) -> Result<bool> {
+        let mut is_settled = true;
         for live in &mut self.live {
             // A change to other flags needs a restart.
             let Some(group) = record.groups.get(live.name).filter(|group| group.contains_key(live.name))
@@ -193,11 +245,14 @@ impl Access {
                 file.map_or(Ok(()), |file| files::link(&live.link, &file))?;
                 (live.seen, live.is_edited) = (present, false);
             }
-            if !live.is_edited && is_in_force(&live.link) {
-                self.own.running.insert(live.name.to_owned(), live.seen.clone());
+            if !live.is_edited && self.own.running.get(live.name) != Some(&live.seen) {
+                is_settled = false;
+                if is_in_force(&live.link) {
+                    self.own.running.insert(live.name.to_owned(), live.seen.clone());
+                }
             }
         }
-        Ok(())
+        Ok(is_settled)
     }
 }
 
