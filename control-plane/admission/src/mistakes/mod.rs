@@ -14,6 +14,7 @@ use skep_foreign::replaced::{self, Program};
 use skep_object::{GroupResource, Object, Status};
 use skep_registry::cache::Caches;
 use skep_registry::hooks::{Operation, Origin, WriteRequest};
+use skep_registry::request::param;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The mistakes that a refusal or the status names, and the objects that the status names for each.
@@ -74,7 +75,7 @@ pub(crate) fn check(
     {
         found.push(unread(program).to_owned());
     }
-    if found.is_empty() || query.split('&').any(|pair| pair == "fieldValidation=Warn") {
+    if found.is_empty() || param(query, "fieldValidation").as_deref() == Some("Warn") {
         warnings.append(&mut found);
         return Ok(());
     }
@@ -92,10 +93,14 @@ pub fn stored_mistakes(caches: &Caches) -> Vec<String> {
         let (group, kind) = (&*row.gvk.group, &*row.gvk.kind);
         for object in caches.peek_all(&row.stored_in(), None) {
             let meta = object.meta();
-            let tree = if object.contains("skep.dev/") { object.value() } else { Value::Null };
             let program = replaced::reader(group, kind, &meta.namespace, &meta.name);
             let ignored =
                 program.filter(|_| replaced.contains(&program)).map(|program| unread(program).to_owned());
+            let tree = match (object.contains("skep.dev/"), &ignored) {
+                (true, _) => object.value(),
+                (false, Some(_)) => Value::Null,
+                (false, None) => continue,
+            };
             for mistake in mistaken_keys(group, kind, &tree).into_iter().chain(ignored) {
                 all.entry(mistake)
                     .or_default()
