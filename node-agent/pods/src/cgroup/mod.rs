@@ -10,6 +10,7 @@ use crate::pod::sandbox::{Node, qos_cgroup};
 use crate::pod::swap;
 use crate::systemd::Systemd;
 use k8s_cri::v1::HugepageLimit;
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -297,13 +298,17 @@ impl Cgroups {
         worst
     }
 
-    /// Kills the processes of a cgroup and its children. Returns their number.
-    pub fn kill(&self, path: &str) -> usize {
+    /// The processes of a cgroup and its children, in every hierarchy.
+    pub fn processes(&self, path: &str) -> BTreeSet<i32> {
         let pids = self.roots().flat_map(|root| processes(&root.join(path.trim_start_matches('/'))));
         // A process of another PID namespace is listed as 0.
-        let pids: std::collections::BTreeSet<i32> = pids.filter(|pid| *pid > 0).collect();
+        pids.filter(|pid| *pid > 0).collect()
+    }
+
+    /// Kills the processes of a cgroup and its children. Returns their number.
+    pub fn kill(&self, path: &str) -> usize {
         let kill = |pid| nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::SIGKILL);
-        pids.into_iter().filter(|pid| kill(*pid).is_ok()).count()
+        self.processes(path).into_iter().filter(|pid| kill(*pid).is_ok()).count()
     }
 
     /// Uid and path of every pod cgroup on this node.

@@ -1,17 +1,18 @@
 //! Files that were deleted while processes have them open. They use disk space, but are in no directory.
 
+use crate::cgroup::Cgroups;
 use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 use std::collections::{BTreeMap, HashMap};
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-/// The bytes of such files by the uid of their pod, which is in the names of its cgroups.
-pub(super) fn by_pod(uids: &[String]) -> HashMap<String, u64> {
+/// The bytes of such files by the uid of their pod. `pods` has the uid and the cgroup of each.
+pub(super) fn by_pod(cgroups: &Cgroups, pods: &[(String, String)]) -> HashMap<String, u64> {
     let mut files: BTreeMap<(u64, u64), (&String, u64)> = BTreeMap::new();
-    for process in fs::read_dir("/proc").into_iter().flatten().flatten().map(|entry| entry.path()) {
-        let cgroups = fs::read_to_string(process.join("cgroup")).unwrap_or_default().replace('_', "-");
-        if let Some(uid) = uids.iter().find(|uid| cgroups.contains(&format!("pod{uid}"))) {
+    for (uid, cgroup) in pods {
+        for pid in cgroups.processes(cgroup) {
+            let process = Path::new("/proc").join(pid.to_string());
             files.extend(of_process(&process).map(|(file, bytes)| (file, (uid, bytes))));
         }
     }
@@ -49,5 +50,12 @@ mod tests {
         assert_eq!(counted(), None);
         let _open = file.into_file();
         assert!(counted().is_some_and(|bytes| bytes >= 100_000));
+
+        let root = tempfile::tempdir().unwrap();
+        fs::create_dir_all(root.path().join("a/container")).unwrap();
+        fs::write(root.path().join("a/container/cgroup.procs"), std::process::id().to_string()).unwrap();
+        let cgroups = Cgroups::parse(&format!("none {} cgroup2 rw", root.path().display()));
+        let sums = by_pod(&cgroups, &["a", "b"].map(|uid| (uid.to_owned(), format!("/{uid}"))));
+        assert!(sums["a"] >= 100_000 && !sums.contains_key("b"), "{sums:?}");
     }
 }

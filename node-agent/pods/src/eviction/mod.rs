@@ -227,9 +227,11 @@ impl Evictor {
 
     /// The bytes of deleted files that pods have open. One thread looks for them at a time, since a file server may hold it up.
     async fn deleted_files(&mut self, pods: &[Arc<Pod>]) -> HashMap<String, u64> {
-        let uids: Vec<String> = pods.iter().map(|pod| id(pod).uid.to_owned()).collect();
-        let task =
-            self.search.get_or_insert_with(|| tokio::task::spawn_blocking(move || deleted::by_pod(&uids)));
+        let cx = self.pods.context();
+        let place = |pod: &Arc<Pod>| (id(pod).uid.to_owned(), sandbox::cgroup(pod, &cx.node));
+        let (cgroups, pods) = (cx.cgroups.clone(), Vec::from_iter(pods.iter().map(place)));
+        let search = move || deleted::by_pod(&cgroups, &pods);
+        let task = self.search.get_or_insert_with(|| tokio::task::spawn_blocking(search));
         let Ok(found) = tokio::time::timeout(DELETED_TIMEOUT, task).await else { return HashMap::new() };
         self.search = None;
         found.unwrap_or_default()
