@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf};
 use toml::{Table, Value};
 
 /// The plugin that runs pods in the formats 2 and 3.
-const RUNTIME: [&str; 2] = ["io.containerd.grpc.v1.cri", "io.containerd.cri.v1.runtime"];
+pub(super) const RUNTIME: [&str; 2] = ["io.containerd.grpc.v1.cri", "io.containerd.cri.v1.runtime"];
 /// The plugin that pulls images in the format 3.
-const IMAGES: &str = "io.containerd.cri.v1.images";
+pub(super) const IMAGES: &str = "io.containerd.cri.v1.images";
 /// The keys that the format 3 has there. This list and the next are those of `migrateConfig` in containerd's `plugins/cri`.
 const OF_IMAGES: &[&[&str]] = &[
     &["registry"],
@@ -58,6 +58,8 @@ pub struct Merged {
     pub warnings: Vec<String>,
     /// Whether any file has been added.
     pub has_additions: bool,
+    /// The configuration with all defaults, if containerd has read it.
+    pub(super) effective: Option<String>,
 }
 
 /// Adds the runtimes of NVIDIA's file to Skep's configuration in this format, and then all `*.toml` of the user in the order of their names.
@@ -91,7 +93,7 @@ pub(super) fn merged(paths: &Paths, own: &str, format: u32) -> Result<Merged> {
         }));
     }
     share_cgroup_driver(&mut all, plugin);
-    Ok(Merged { text: format!("{HEADER}{all}"), warnings, has_additions })
+    Ok(Merged { text: format!("{HEADER}{all}"), warnings, has_additions, effective: None })
 }
 
 /// The user's files, in the order of their names.

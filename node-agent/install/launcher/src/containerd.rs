@@ -5,7 +5,7 @@ use crate::release::{self, version};
 use crate::{damage, registries_yaml};
 use anyhow::{Context, Result};
 use skep_host::{entries, programs};
-use skep_machine::containerd::Containerd;
+use skep_machine::containerd::{Containerd, Version};
 use skep_machine::{PAUSE_IMAGE, Paths};
 use std::path::Path;
 
@@ -17,9 +17,13 @@ pub fn findings(paths: &Paths) -> Vec<String> {
     if paths.machine_runtime().exists() {
         return Vec::new();
     }
-    let file = paths.registries_yaml();
     // `configuration` reports a file that cannot be read.
-    let ignored = registries_yaml::read(paths).unwrap_or_default().skipped;
+    findings_with(paths, &registries_yaml::read(paths).unwrap_or_default().skipped)
+}
+
+/// As [`findings`], with the entries of `registries.yaml` that are ignored.
+pub(super) fn findings_with(paths: &Paths, ignored: &[String]) -> Vec<String> {
+    let file = paths.registries_yaml();
     let mut found: Vec<String> = ignored.iter().map(|text| format!("{}: {text}", file.display())).collect();
     found.extend(damage::set_aside(&paths.node().containerd_root).map(|dir| {
         format!("damaged data of containerd was set aside: import again the images that you imported by hand, and delete {}", dir.display())
@@ -29,7 +33,15 @@ pub fn findings(paths: &Paths) -> Vec<String> {
 
 /// The configuration for a containerd. One with additions has been read by it.
 pub fn configuration(paths: &Paths, program: &Path) -> Result<Merged> {
-    let (node_files, version) = (paths.node(), version(program)?);
+    let version = version(program)?;
+    // A file that cannot be read is an error of the configuration.
+    registries_yaml::read(paths)?;
+    configuration_for(paths, program, version)
+}
+
+/// As [`configuration`], for a known version and without a check of `registries.yaml`.
+pub(super) fn configuration_for(paths: &Paths, program: &Path, version: Version) -> Result<Merged> {
+    let node_files = paths.node();
     let private = node_files.containerd_state.join("io.containerd.grpc.v1.cri/netns");
     let own = Containerd {
         // Only the package has an image of its own; containerd pulls its default one.
@@ -47,16 +59,15 @@ pub fn configuration(paths: &Paths, program: &Path) -> Result<Merged> {
         selinux: confines_containers(paths),
         ..Containerd::of(&node_files)
     };
-    // A file that cannot be read is an error of the configuration.
-    registries_yaml::read(paths)?;
     let mut merged = additions::merged(paths, &own.config(version), version.format())?;
     if merged.has_additions {
         let dir = paths.containerd_additions();
         let (name, dir) = (format!("containerd {}.{}", version.0, version.1), dir.display());
-        let (_, unknown) = dump(program, &merged.text)
+        let (effective, unknown) = dump(program, &merged.text)
             .with_context(|| format!("{name} refuses its settings: correct the files in {dir}"))?;
         let warning = |key| format!("{name} ignores the key {key}: correct the files in {dir}");
         merged.warnings.extend(unknown.iter().map(warning));
+        merged.effective = Some(effective);
     }
     Ok(merged)
 }

@@ -1,7 +1,7 @@
 //! Prepares the files of containerd, and starts it.
 
 use crate::additions::Merged;
-use crate::containerd::{dump, findings};
+use crate::containerd::{dump, findings_with};
 use crate::release::{self, Release};
 use crate::{damage, logins, registries_yaml, takeover};
 use anyhow::{Context, Result};
@@ -16,18 +16,22 @@ use std::path::PathBuf;
 pub(super) fn run(paths: &Paths, settings: &Settings, record: &Record) -> Result<()> {
     let node_files = paths.node();
     let path = search_path(paths)?;
-    let (release, Merged { text, warnings, .. }) = takeover::choose(paths, Release::installed(paths, &path))?;
+    let wanted = registries_yaml::read(paths)?;
+    let (release, Merged { text, warnings, effective, .. }) =
+        takeover::choose(paths, Release::installed(paths, &path))?;
     // The state is missing only at the first start after a boot, when no container runs. `root_path` puts layers elsewhere.
     if !node_files.containerd_state.exists() && !text.contains("root_path") {
         damage::repair(&node_files.containerd_root)?;
     }
-    warnings.into_iter().chain(findings(paths)).for_each(|warning| eprintln!("{warning}"));
+    warnings
+        .into_iter()
+        .chain(findings_with(paths, &wanted.skipped))
+        .for_each(|warning| eprintln!("{warning}"));
     for dir in
         [&node_files.cni_bin, &node_files.cni_conf, &node_files.containerd_root, &node_files.containerd_state]
     {
         std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     }
-    let wanted = registries_yaml::read(paths)?;
     let hosts = wanted.hosts.with_mirrors(settings.values("registry-mirrors"));
     for registry in registries::write(&paths.registries(), &hosts)? {
         let file = paths.registries().join(&registry).join("hosts.toml");
@@ -36,7 +40,8 @@ pub(super) fn run(paths: &Paths, settings: &Settings, record: &Record) -> Result
             file.display()
         );
     }
-    logins::write(paths, &wanted.logins, || dump(&release.daemon, &text).map(|(all, _)| all))?;
+    let ask = || dump(&release.daemon, &text).map(|(all, _)| all);
+    logins::write(paths, &wanted.logins, || effective.map_or_else(ask, Ok))?;
     release.offer_shim(paths)?;
     let file = paths.containerd_config();
     files::replace(&file, text.as_bytes(), secrets::mode(&text))?;

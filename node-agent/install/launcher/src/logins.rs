@@ -1,6 +1,7 @@
 //! Gives the logins of `registries.yaml` to the agent, which passes one with each pull. containerd's own setting for them, `registry.configs`,
 //! is deprecated, and its removal is announced for 2.4.
 
+use crate::additions::{IMAGES, RUNTIME};
 use anyhow::Result;
 use serde_json::json;
 use skep_host::entries;
@@ -18,7 +19,11 @@ pub(super) fn file(paths: &Paths) -> PathBuf {
 }
 
 /// Writes the file, or removes it if there are no logins. `effective` returns containerd's configuration with its defaults.
-pub(super) fn write(paths: &Paths, logins: &Logins, effective: impl Fn() -> Result<String>) -> Result<()> {
+pub(super) fn write(
+    paths: &Paths,
+    logins: &Logins,
+    effective: impl FnOnce() -> Result<String>,
+) -> Result<()> {
     if logins.is_empty() {
         let _ = std::fs::remove_file(file(paths));
         return Ok(());
@@ -57,9 +62,9 @@ fn hosts(file: &Path) -> Vec<String> {
 fn sandbox_image(configuration: &str) -> Option<String> {
     let all: Table = configuration.parse().ok()?;
     let plugins = all.get("plugins")?;
-    let image = match plugins.get("io.containerd.cri.v1.images") {
+    let image = match plugins.get(IMAGES) {
         Some(images) => images.get("pinned_images")?.get("sandbox"),
-        None => plugins.get("io.containerd.grpc.v1.cri")?.get("sandbox_image"),
+        None => plugins.get(RUNTIME[0])?.get("sandbox_image"),
     };
     image?.as_str().map(str::to_owned)
 }

@@ -2,7 +2,8 @@
 //! release that last worked, also after a reboot.
 
 use crate::additions::{self, Merged};
-use crate::containerd::{configuration, dump};
+use crate::containerd::{configuration_for, dump};
+use crate::registries_yaml;
 use crate::release::{self, Release, stamp};
 use anyhow::{Context, Result, bail, ensure};
 use nix::sys::signal::Signal;
@@ -69,12 +70,12 @@ pub(super) fn applies(paths: &Paths) -> bool {
 
 /// The configuration of a new release, if that is complete and accepts it.
 fn tried(paths: &Paths, new: &Release) -> Result<Merged> {
-    new.whole()?;
-    let merged = configuration(paths, &new.daemon)?;
-    if !merged.has_additions {
-        dump(&new.daemon, &merged.text).context(
+    let mut merged = configuration_for(paths, &new.daemon, new.whole()?)?;
+    if merged.effective.is_none() {
+        let (effective, _) = dump(&new.daemon, &merged.text).context(
             "the installed containerd refuses Skep's settings: upgrade Skep, or install the former containerd",
         )?;
+        merged.effective = Some(effective);
     }
     Ok(merged)
 }
@@ -82,13 +83,16 @@ fn tried(paths: &Paths, new: &Release) -> Result<Merged> {
 /// The release to start, with its configuration. A new one that has ended before it served the agent is left out once.
 pub(super) fn choose(paths: &Paths, installed: Release) -> Result<(Release, Merged)> {
     let kept = Release::kept(paths);
-    let configured = |release: Release| configuration(paths, &release.daemon).map(|merged| (release, merged));
-    if !applies(paths) || kept.whole().is_err() {
+    let configured = |release: Release, version| {
+        configuration_for(paths, &release.daemon, version).map(|merged| (release, merged))
+    };
+    let Some(Ok(kept_version)) = applies(paths).then(|| kept.whole()) else {
         ensure!(installed.daemon.exists(), "containerd is missing: install the package containerd");
-        return configured(installed);
-    }
+        let version = release::version(&installed.daemon)?;
+        return configured(installed, version);
+    };
     if kept.is_same(&installed) {
-        return configured(Release { shim: kept.shim, ..installed });
+        return configured(Release { shim: kept.shim, ..installed }, kept_version);
     }
     let why = if Attempt::read(paths, &installed) == Some(false) {
         Attempt::write(paths, &installed, true)?;
@@ -100,7 +104,7 @@ pub(super) fn choose(paths: &Paths, installed: Release) -> Result<(Release, Merg
         }
     };
     eprintln!("starting the former containerd, because {why}");
-    configured(kept)
+    configured(kept, kept_version)
 }
 
 /// The process that listens at the node's socket.
@@ -134,6 +138,7 @@ impl Running {
     /// Fails with the reason why the installed release cannot take over.
     fn can_yield(&self, paths: &Paths) -> Result<()> {
         tried(paths, &self.installed)?;
+        registries_yaml::read(paths)?;
         ensure!(Attempt::read(paths, &self.installed) != Some(true), NOT_STARTED);
         ensure!(
             release::version(&self.program)?.0 <= release::version(&self.installed.daemon)?.0,
