@@ -56,6 +56,8 @@ fn ask_in_another_cluster(cluster: &TestCluster, service: SocketAddr) -> Result<
 /// Starts the chart's DNS server on the node, and looks up the name of a Service from the pod `web`.
 fn find_by_name(node: &KubeletNode<'_>, name: &str, service: SocketAddr) -> Result<()> {
     node.start_dns()?;
+    // The agent refuses queries until it has noticed the server, which takes up to a second.
+    thread::sleep(Duration::from_millis(1200));
     let outcome = node.start_lookups_from_pod("web", &[name, "--requests", "30"])?.outcome()?;
     assert_eq!(outcome.answered.get(&service.ip().to_string()), Some(&30), "{outcome:?}");
     Ok(())

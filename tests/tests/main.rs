@@ -8,6 +8,7 @@ mod bring_back;
 mod calls;
 mod cloud;
 mod csi;
+mod dns_port;
 mod dual_stack;
 mod ecosystem;
 mod gateway;

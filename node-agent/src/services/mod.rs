@@ -2,6 +2,7 @@
 //! containers.
 
 mod budget;
+mod dns_port;
 mod host_ports;
 mod lookup;
 mod reserved;
@@ -13,6 +14,7 @@ use crate::dataplane::DataplaneHandle;
 use crate::health_checks::HealthChecks;
 use crate::status::{AgentStatus, CompletedSync, Subject};
 use budget::{Budget, FREE_PORTS, Lengths};
+use dns_port::DnsPort;
 use host_ports::PodPorts;
 use jiff::Timestamp;
 use reserved::Machines;
@@ -24,6 +26,7 @@ use skep_object::Object;
 use skep_object::well_known::ZONE;
 use skep_pods::pod::env;
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, watch};
@@ -174,6 +177,13 @@ impl Specs {
         true
     }
 
+    /// The addresses at which `skep-dns` should listen on this node.
+    fn dns_addresses(&self, slices: &Informer) -> BTreeSet<SocketAddr> {
+        let (namespace, name) = (dns_port::NAMESPACE, dns_port::NAME);
+        let service = self.known.get(&(namespace.into(), name.into())).map(|service| &**service);
+        dns_port::addresses(service, &slices.labelled(namespace, SERVICE_NAME_LABEL, name))
+    }
+
     /// Withholds the reserved ports of machines from Services with `externalIPs`; returns whether any result differs.
     fn withhold(&mut self, nodes: &Informer) -> bool {
         self.has_external_ips = self.known.values().any(|spec| !spec.external_ips.is_empty());
@@ -228,6 +238,7 @@ pub(crate) async fn follow(
     let mut budget = Budget::new(dataplane.0.config().map_scale);
     let mut view = ServiceView::default();
     let mut done = None;
+    let (mut dns, mut is_dns_changed) = (DnsPort::new(), false);
     loop {
         // Before the changes are read, so that none up to this revision is missing.
         let reached = *progress.borrow_and_update();
@@ -248,10 +259,12 @@ pub(crate) async fn follow(
         if was != zone {
             specs.stale.extend(informers.services.list().iter().map(|service| key(service)));
         }
-        if specs.read(&informers, &mut budget, NodeTopology { name: &node, zone: &zone })
-            | specs.withhold(&informers.nodes)
-        {
-            view.services = specs.known.values().cloned().collect();
+        let is_changed = specs.read(&informers, &mut budget, NodeTopology { name: &node, zone: &zone })
+            | specs.withhold(&informers.nodes);
+        is_dns_changed |= dns.check(&specs.dns_addresses(&informers.slices));
+        if std::mem::take(&mut is_dns_changed) || is_changed {
+            view.services = specs.known.values().map(|service| dns.guard(service)).collect();
+            status.set_problems(Subject::DnsPort, dns.problems());
         }
         if has_host_ports {
             view.host_ports = ports.list();
@@ -296,6 +309,7 @@ pub(crate) async fn follow(
             is_open = machines_changed => if !is_open { return },
             change = own.recv() => if change.is_none() { return },
             change = pods.recv() => if let Some(change) = change { ports.changed(&change) } else { return },
+            () = dns.changed() => is_dns_changed = true,
             problems = checks.retry() => status.set_problems(Subject::HealthChecks, problems),
             () = tokio::time::sleep(retry.unwrap_or(Duration::from_secs(600))) => {}
         }

@@ -138,6 +138,7 @@ fn names_are_resolved_also_while_agent_and_server_do_not_run() -> Result<()> {
     cluster.kill("skep-server")?;
     cluster.kill("skep-dns")?;
     cluster.start_dns()?;
+    cluster.wait("the agent to notice the server", || found(MISSING, RecordType::A).is_ok())?;
     assert_eq!(found("one.head.default.svc.cluster.local", RecordType::A)?, *std::slice::from_ref(&one));
     assert_eq!(found("web.default.svc.cluster.local", RecordType::A)?, *std::slice::from_ref(&web));
     cluster.start_server()?;
