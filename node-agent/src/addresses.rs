@@ -4,6 +4,7 @@ pub(crate) use skep_agent_common::subnets::{parse_subnet, subnet};
 
 use serde_json::Value;
 use skep_dataplane::{Ipv4Cidr, Ipv6Cidr};
+use skep_object::json::list;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
@@ -12,6 +13,18 @@ use std::str::FromStr;
 pub(crate) fn of_node(node: &Value) -> BTreeSet<IpAddr> {
     let all = node.pointer("/status/addresses").and_then(Value::as_array);
     all.into_iter().flatten().filter_map(|address| address["address"].as_str()?.parse().ok()).collect()
+}
+
+/// The addresses that a CNI plugin has given to a pod. Those of a pod without a sandbox are outdated.
+pub(crate) fn of_pod(pod: &Value) -> Vec<IpAddr> {
+    let is_connected = |one: &Value| one["type"] == "PodReadyToStartContainers" && one["status"] == "True";
+    let counts =
+        pod["spec"]["hostNetwork"] != true && list(pod, "/status/conditions").iter().any(is_connected);
+    list(pod, "/status/podIPs")
+        .iter()
+        .filter(|_| counts)
+        .filter_map(|one| one["ip"].as_str()?.parse().ok())
+        .collect()
 }
 
 /// IP addresses of the node. The IPv4 address is used wherever IPv6 is not required.
@@ -85,7 +98,18 @@ impl FromStr for Ranges {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::json;
     use skep_base::cidr::IpNet;
+
+    #[test]
+    fn only_pods_with_a_sandbox_of_their_own_have_addresses() {
+        let count = |on_host: bool, sandbox: &str| {
+            let conditions = json!([{"type": "PodReadyToStartContainers", "status": sandbox}]);
+            let status = json!({"conditions": conditions, "podIPs": [{"ip": "10.0.0.5"}, {"ip": "fd00::5"}]});
+            of_pod(&json!({"spec": {"hostNetwork": on_host}, "status": status})).len()
+        };
+        assert_eq!([count(false, "True"), count(true, "True"), count(false, "False")], [2, 0, 0]);
+    }
 
     fn net(text: &str) -> IpNet {
         parse_subnet(text).unwrap()

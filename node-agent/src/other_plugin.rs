@@ -2,7 +2,7 @@
 
 use crate::agent::{Base, network_config, pod_networks};
 use crate::status::Subject;
-use crate::{qdiscs, routes, tasks};
+use crate::{addresses, qdiscs, routes, tasks};
 use serde_json::{Value, json};
 use skep_client::{Collection, Patch, PodCidrs, WriteOptions};
 use skep_network::veth::Sources;
@@ -103,34 +103,8 @@ pub(crate) async fn report_former_pods(base: Base, network: Network) {
 /// Namespace, name and addresses of the pods of this node that have a network of their own.
 fn connected_pods(base: &Base) -> Vec<(String, String, Vec<IpAddr>)> {
     let pods = base.informers.pods.list().into_iter();
-    let all = pods
-        .map(|pod| (pod.meta().namespace.to_string(), pod.meta().name.to_string(), addresses(&pod.value())));
+    let all = pods.map(|pod| {
+        (pod.meta().namespace.to_string(), pod.meta().name.to_string(), addresses::of_pod(&pod.value()))
+    });
     all.filter(|(.., ips)| !ips.is_empty()).collect()
-}
-
-/// The addresses that a CNI plugin has given to a pod. Those of a pod without a sandbox are outdated.
-fn addresses(pod: &Value) -> Vec<IpAddr> {
-    let is_connected = |one: &Value| one["type"] == "PodReadyToStartContainers" && one["status"] == "True";
-    let counts =
-        pod["spec"]["hostNetwork"] != true && list(pod, "/status/conditions").iter().any(is_connected);
-    list(pod, "/status/podIPs")
-        .iter()
-        .filter(|_| counts)
-        .filter_map(|one| one["ip"].as_str()?.parse().ok())
-        .collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_pods_with_a_sandbox_of_their_own_have_addresses() {
-        let count = |on_host: bool, sandbox: &str| {
-            let conditions = json!([{"type": "PodReadyToStartContainers", "status": sandbox}]);
-            let status = json!({"conditions": conditions, "podIPs": [{"ip": "10.0.0.5"}, {"ip": "fd00::5"}]});
-            addresses(&json!({"spec": {"hostNetwork": on_host}, "status": status})).len()
-        };
-        assert_eq!([count(false, "True"), count(true, "True"), count(false, "False")], [2, 0, 0]);
-    }
 }
