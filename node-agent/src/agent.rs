@@ -253,13 +253,13 @@ impl Agent {
         socket_scope::pod_sockets(role, self.flags.cgroup_root.is_some(), &self.cgroups)
     }
 
-    /// Translates Services for the sockets of all pods, also of those that another CNI plugin has connected.
+    /// Translates Services for the sockets of pods that another CNI plugin connects.
     pub(crate) async fn follow_pod_sockets(&self) {
         let (dataplane, status) = (&self.dataplane, &self.status);
         match self.pod_sockets() {
             PodSockets::Attached => {}
             PodSockets::Kubelet(mount) => {
-                tasks::spawn(socket_scope::follow_kubelet(dataplane.clone(), mount, status.clone()));
+                tasks::spawn(socket_scope::follow_kubelet(dataplane.clone(), mount, None, status.clone()));
             }
             // An agent with another role may have limited the translation to its own pods.
             PodSockets::Unknown => socket_scope::apply(dataplane, SocketScope::All, status).await,
@@ -300,7 +300,19 @@ impl Agent {
                 [flags.cluster_cidr, flags.service_cluster_ip_range].into_iter().flat_map(networks),
             );
         let all_attached = network.adopt().await;
-        if self.pod_sockets() == PodSockets::Attached {
+        if let PodSockets::Kubelet(mount) = self.pod_sockets() {
+            let own = all_attached.then(|| socket_scope::OwnNetwork {
+                network: network.clone(),
+                config: flags.cni_conf_dir.join(skep_network::precedence::OWN),
+                pods: informers.pods.clone(),
+            });
+            tasks::spawn(socket_scope::follow_kubelet(
+                self.dataplane.clone(),
+                mount,
+                own,
+                self.status.clone(),
+            ));
+        } else {
             socket_scope::limit_to_attached(&self.dataplane, all_attached, &self.status).await;
         }
         tasks::spawn(translation.follow(Recorder::start(client.clone(), "kubelet", &flags.node_name)));
@@ -320,6 +332,7 @@ impl Agent {
             slices: self.informers.slices.clone(),
             uplinks: self.uplinks.clone(),
             dataplane: self.dataplane.clone(),
+            network: network.clone(),
             status: self.status.clone(),
         };
         tasks::spawn(firewall.watch());

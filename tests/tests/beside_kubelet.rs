@@ -54,11 +54,18 @@ fn ask_in_another_cluster(cluster: &TestCluster, service: SocketAddr) -> Result<
 }
 
 /// Starts the chart's DNS server on the node, and looks up the name of a Service from the pod `web`.
-fn find_by_name(node: &KubeletNode<'_>, name: &str, service: SocketAddr) -> Result<()> {
+fn find_by_name(
+    cluster: &TestCluster,
+    node: &KubeletNode<'_>,
+    name: &str,
+    service: SocketAddr,
+) -> Result<()> {
     node.start_dns()?;
-    // The agent refuses queries until it has noticed the server, which takes up to a second.
-    thread::sleep(Duration::from_millis(1200));
-    let outcome = node.start_lookups_from_pod("web", &[name, "--requests", "30"])?.outcome()?;
+    let look_up = |count| node.start_lookups_from_pod("web", &[name, "--requests", count])?.outcome();
+    cluster.wait("the agent to notice the server", || {
+        look_up("1").is_ok_and(|first| !first.answered.is_empty())
+    })?;
+    let outcome = look_up("30")?;
     assert_eq!(outcome.answered.get(&service.ip().to_string()), Some(&30), "{outcome:?}");
     Ok(())
 }
@@ -101,7 +108,7 @@ fn pods_of_a_kubelet_have_network_and_services_until_the_daemonset_is_deleted() 
         let outcome = node.load_from_pod("web", &[&target.to_string(), "--requests", "30"])?;
         assert_eq!((outcome.failed, outcome.responses()), (0, 30), "{target}: {outcome:?}");
     }
-    find_by_name(&node, &other.name, other_service)?;
+    find_by_name(&cluster, &node, &other.name, other_service)?;
 
     let outcome = ask_in_another_cluster(&cluster, service)?;
     assert_eq!(outcome.answered.get("another"), Some(&30), "{outcome:?}");
@@ -204,7 +211,7 @@ mod slow {
         }
         let outcome = node.load_from_pod("web", &[&other_service.to_string(), "--requests", "30"])?;
         assert_eq!((outcome.failed, outcome.responses()), (0, 30), "{outcome:?}");
-        find_by_name(&node, &other.name, other_service)?;
+        find_by_name(&cluster, &node, &other.name, other_service)?;
         calls_are_counted(&cluster, &mut node, ip)?;
 
         // Requests go on while another agent replaces a killed one.

@@ -70,6 +70,10 @@ spec:
         env:
         - name: NODE_NAME
           valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+        {{- if eq .Values.role "network" }}
+        # The agent reads and changes the firewall with the host's own programs.
+        - {name: SKEP_HOST_ROOT, value: /host/proc/1/root}
+        {{- end }}
         {{- include "skep.apiServerEnv" . | nindent 8 }}
         securityContext: {privileged: true}
         # Not port 10256, on which kube-proxy answers while both run.
@@ -87,6 +91,7 @@ spec:
         - {name: run, mountPath: /run, mountPropagation: HostToContainer}
         {{- if eq .Values.role "network" }}
         - {name: netns, mountPath: /var/run/netns, mountPropagation: HostToContainer}
+        - {name: proc, mountPath: /host/proc, readOnly: true}
         - {name: cni-conf, mountPath: {{ .Values.cni.confDir }}}
         - {name: cni-bin, mountPath: {{ .Values.cni.binDir }}}
         {{- end }}
@@ -102,6 +107,7 @@ spec:
       - {name: run, hostPath: {path: /run}}
       {{- if eq .Values.role "network" }}
       - {name: netns, hostPath: {path: /run/netns, type: DirectoryOrCreate}}
+      - {name: proc, hostPath: {path: /proc}}
       - {name: cni-conf, hostPath: {path: {{ .Values.cni.confDir }}, type: DirectoryOrCreate}}
       - {name: cni-bin, hostPath: {path: {{ .Values.cni.binDir }}, type: DirectoryOrCreate}}
       {{- end }}

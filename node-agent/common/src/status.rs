@@ -37,6 +37,8 @@ pub enum Subject {
     Policies,
     /// DNS names in network policies.
     Domains,
+    /// Who has the port of the node's DNS server.
+    DnsPort,
     /// Sockets connected to removed endpoints.
     Sockets,
     /// For which sockets Services are translated.
@@ -67,6 +69,8 @@ pub enum Subject {
     Uplinks,
     /// The host's firewall.
     Firewall,
+    /// The accept rule that pods need in that firewall.
+    AcceptRule,
     /// XDP program of the uplink.
     Xdp,
     /// CNI configuration that the container runtime uses.
@@ -97,6 +101,7 @@ impl Subject {
             Self::Capacity => "capacity",
             Self::Policies => "network policies",
             Self::Domains => "domain names",
+            Self::DnsPort => "dns",
             Self::Sockets => "sockets",
             Self::SocketScope => "socket scope",
             Self::HealthChecks => "health checks",
@@ -111,7 +116,7 @@ impl Subject {
             Self::Reachability => "reachability",
             Self::Exclusions => "exclusions",
             Self::Uplinks => "uplinks",
-            Self::Firewall => "firewall",
+            Self::Firewall | Self::AcceptRule => "firewall",
             Self::Xdp => "xdp",
             Self::PodNetwork | Self::StrayPods => "pod network",
             Self::Forwarding => "forwarding",
@@ -184,6 +189,11 @@ impl AgentStatus {
         } else {
             problems.insert(subject, messages)
         };
+    }
+
+    /// Whether a subject has problems.
+    pub fn has_problems(&self, subject: Subject) -> bool {
+        self.0.lock().problems.contains_key(&subject)
     }
 
     /// All current problems.

@@ -1,7 +1,9 @@
 //! Pure: all rules that may drop packets. A rule that drops does not end the search, so one more such rule never hides another.
+//! Skep's own accept rule is left out.
 
 use std::collections::{BTreeMap, HashMap};
 
+use super::accept::is_own;
 use super::evaluate::{MAX_DEPTH, POLICY, RuleLocation};
 use super::flow::Packets;
 use super::pod_traffic::PODS;
@@ -12,8 +14,8 @@ use super::{Hook, IpFamily, Rules, Table, stock};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Dropping<'a> {
     pub(super) rule: RuleLocation<'a>,
-    /// Tells rules of a chain apart that have the same text.
-    pub(super) position: usize,
+    /// The chain and the position at which packets can no longer avoid it: its own, or those of the jump to a chain that only drops.
+    pub(super) entry: (&'a str, usize),
     /// The last rule on the way that has a condition, which may be the rule itself; `None` for the default verdict of a base chain.
     pub(super) selector: Option<RuleLocation<'a>>,
     /// A condition on the way names the packets' destination port, or in PREROUTING their destination address.
@@ -27,8 +29,10 @@ struct Found<'a> {
     drops: BTreeMap<Dropping<'a>, bool>,
     accepted: bool,
     returned: bool,
-    /// The first rule that names pods and may exempt their packets from a default verdict.
-    admits_pods: Option<RuleLocation<'a>>,
+    /// The first rule that may change, log or count packets, other than the stock rules.
+    acts: Option<RuleLocation<'a>>,
+    /// A rule names pods, and may exempt their packets from a default verdict.
+    admits_pods: bool,
 }
 
 impl Rules {
@@ -37,16 +41,16 @@ impl Rules {
         self.search(packets, hook).into_iter().flat_map(|found| found.drops).collect()
     }
 
-    /// The rules that may drop forwarded packets in a base chain that accepts pods by name, each with the rule that names the pods.
-    /// Either the input or the output of the packets is [`PODS`].
-    pub(super) fn drops_beside_allow_list<'a>(
-        &'a self,
-        packets: Packets<'_>,
-    ) -> Vec<(Dropping<'a>, RuleLocation<'a>)> {
-        let pairs = |Found { drops, admits_pods, .. }| {
-            drops.into_keys().filter_map(move |drop| Some((drop, admits_pods?)))
-        };
-        self.search(packets, Hook::Forward).into_iter().flat_map(pairs).collect()
+    /// A rule that may change, log or count packets at a hook, other than the stock rules.
+    pub(super) fn action<'a>(&'a self, packets: Packets<'_>, hook: Hook) -> Option<RuleLocation<'a>> {
+        self.search(packets, hook).into_iter().find_map(|found| found.acts)
+    }
+
+    /// The rules that may drop forwarded packets in a base chain that accepts pods by name. Either the input or the output of the packets
+    /// is [`PODS`].
+    pub(super) fn drops_beside_allow_list<'a>(&'a self, packets: Packets<'_>) -> Vec<Dropping<'a>> {
+        let lists = self.search(packets, Hook::Forward).into_iter().filter(|found| found.admits_pods);
+        lists.flat_map(|found| found.drops.into_keys()).collect()
     }
 
     /// What packets may meet in each base chain of a hook, including its policy.
@@ -60,7 +64,12 @@ impl Rules {
                 if found.returned && chain.drops {
                     let rule = RuleLocation { table, chain: name, rule: POLICY };
                     found.drops.insert(
-                        Dropping { rule, position: 0, selector: None, names_destination: false },
+                        Dropping {
+                            rule,
+                            entry: (name, chain.rules.len()),
+                            selector: None,
+                            names_destination: false,
+                        },
                         !found.accepted,
                     );
                 }
@@ -88,8 +97,9 @@ impl<'a> Search<'a, '_> {
         }
         let chain = self.chains.get(name).filter(|_| depth < MAX_DEPTH)?;
         let mut all = Found::default();
-        let reaches_end =
-            chain.rules.iter().flatten().enumerate().all(|rule| self.add(name, rule, depth, &mut all));
+        let listed = chain.rules.iter().enumerate().filter(|(_, rule)| !is_own(rule));
+        let mut rules = listed.flat_map(|(position, parts)| parts.iter().map(move |rule| (position, rule)));
+        let reaches_end = rules.all(|rule| self.add(name, rule, depth, &mut all));
         all.returned |= reaches_end;
         self.known.insert(name, all.clone());
         Some(all)
@@ -111,6 +121,12 @@ impl<'a> Search<'a, '_> {
         })
     }
 
+    /// Whether no rule before a position of a chain decides about packets.
+    fn is_first_verdict(&self, (chain, position): (&str, usize)) -> bool {
+        let earlier = self.chains[chain].rules[..position].iter().filter(|rule| !is_own(rule));
+        earlier.flatten().all(|rule| rule.verdict == Verdict::Act)
+    }
+
     /// Adds what packets meet at a rule. Returns whether the search continues with the next rule.
     fn add(
         &mut self,
@@ -128,12 +144,19 @@ impl<'a> Search<'a, '_> {
         let dropping = |is_known: bool| {
             let drop = Dropping {
                 rule: here,
-                position,
+                entry: (chain, position),
                 selector: (!is_known).then_some(here),
                 names_destination: false,
             };
-            Found { drops: [(drop, is_known)].into(), accepted: !is_known, returned: true, admits_pods: None }
+            Found {
+                drops: [(drop, is_known)].into(),
+                accepted: !is_known,
+                returned: true,
+                ..Found::default()
+            }
         };
+        let acts = matches!(rule.verdict, Verdict::Act | Verdict::Translate(_) | Verdict::Masquerade);
+        all.acts = all.acts.or((acts && !stock::is_stock_action(here, rule)).then_some(here));
         let one = match &rule.verdict {
             Verdict::Act => return true,
             Verdict::Accept | Verdict::Translate(_) | Verdict::Masquerade => {
@@ -146,6 +169,7 @@ impl<'a> Search<'a, '_> {
                 self.chain(to, depth + 1).unwrap_or_else(|| dropping(false))
             }
         };
+        all.acts = all.acts.or(one.acts);
         let applies = rule.conditions.iter().all(|one| matches(one).is_some());
         let selects = !rule.conditions.is_empty() && !stock::selects_zone(here, rule);
         let names_destination =
@@ -157,17 +181,18 @@ impl<'a> Search<'a, '_> {
                 _ => false,
             });
         let exempts = one.accepted || rule.verdict == Verdict::Return && !applies;
-        let admits_pods = (exempts && self.names_pods(rule) && !stock::joins_zones(here))
-            .then_some(here)
-            .or(one.admits_pods);
+        let admits_pods = one.admits_pods || exempts && self.names_pods(rule) && !stock::joins_zones(here);
         // No packet reaches a rule after a default verdict.
-        all.admits_pods = all
-            .admits_pods
-            .or_else(|| admits_pods.filter(|_| all.drops.keys().all(|drop| drop.selector.is_some())));
+        all.admits_pods |= admits_pods && all.drops.keys().all(|drop| drop.selector.is_some());
         // A `goto` to a chain that drops everything is one more way to write a rule that drops.
         let drops_all = one.drops.keys().any(|drop| drop.selector.is_none());
         for (mut drop, is_certain) in one.drops {
             drop.selector = drop.selector.or(selects.then_some(here));
+            let is_called =
+                matches!(&rule.verdict, Verdict::Jump(to) | Verdict::Goto(to) if to == drop.entry.0);
+            if is_called && drop.selector.is_none() && self.is_first_verdict(drop.entry) {
+                drop.entry = (chain, position);
+            }
             drop.names_destination |= names_destination;
             *all.drops.entry(drop).or_default() |= is_certain && applies && !all.accepted && !all.returned;
         }

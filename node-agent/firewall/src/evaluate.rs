@@ -38,6 +38,8 @@ pub(super) struct Outcomes<'a> {
     pub(super) unknown: Option<RuleLocation<'a>>,
     /// The first rule that may do anything else with a packet than accept or drop it.
     pub(super) acted: Option<RuleLocation<'a>>,
+    /// The first rule that may apply NAT to it.
+    pub(super) translated: Option<RuleLocation<'a>>,
     /// A rule that may apply asks for the state of the connection.
     pub(super) is_stateful: bool,
 }
@@ -100,12 +102,13 @@ impl<'a> Walk<'a, '_> {
                 Verdict::Return => Outcomes { returned: true, ..none },
                 Verdict::Act => Outcomes { returned: true, acted: here, ..none },
                 Verdict::Translate(_) | Verdict::Masquerade => {
-                    Outcomes { accepted: true, acted: here, ..none }
+                    Outcomes { accepted: true, acted: here, translated: here, ..none }
                 }
                 Verdict::Unknown => anything,
                 Verdict::Jump(to) | Verdict::Goto(to) => self.chain(to, depth + 1).unwrap_or(anything),
             };
             all.acted = all.acted.or(one.acted);
+            all.translated = all.translated.or(one.translated);
             all.is_stateful |= one.is_stateful || rule.conditions.iter().any(|one| one.field == Field::State);
             let continues = one.returned && matches!(rule.verdict, Verdict::Jump(_) | Verdict::Act);
             if continues && !one.accepted && one.dropped.is_none() {

@@ -68,6 +68,9 @@ pub(super) enum Peer {
 /// Examples of hosts outside the cluster, to which nothing is sent. Firewalls often drop the addresses for documentation.
 pub(super) const OUTSIDE: [Ipv4Addr; 2] = [Ipv4Addr::new(11, 22, 33, 44), Ipv4Addr::new(198, 51, 100, 7)];
 
+/// An example of a port that no rule names.
+pub(super) const ANY_PORT: u16 = 45_678;
+
 /// The first packet of a connection, or of its replies.
 #[derive(Clone, Debug)]
 pub struct Flow {
@@ -216,7 +219,7 @@ impl Machine<'_> {
     /// What the machine itself sends: connections to pods and to these ports of other machines, and replies to both.
     #[must_use]
     pub fn sent(&self, to_machines: &[Port]) -> Vec<Flow> {
-        let any = Port { name: "", protocol: "tcp", port: 45_678 };
+        let any = Port { name: "", protocol: "tcp", port: ANY_PORT };
         let sent = |name: &str, state, flow: Flow| Flow {
             name: format!("output {name}"),
             hook: Hook::Output,

@@ -21,6 +21,7 @@ impl Rules {
                 match known.get_mut(&name) {
                     None => drop(known.insert(name, chain)),
                     Some(known) if known.rules.len() == chain.rules.len() => {
+                        known.is_of_iptables = true;
                         known
                             .rules
                             .iter_mut()
@@ -49,8 +50,13 @@ impl Rules {
                 let mut words = chain.split_whitespace();
                 let (name, policy) = (words.next().unwrap_or_default(), words.next());
                 let hook = hook(name).filter(|_| policy != Some("-"));
-                let chain =
-                    Chain { hook, family: Some(family), drops: policy == Some("DROP"), ..Chain::default() };
+                let chain = Chain {
+                    hook,
+                    family: Some(family),
+                    drops: policy == Some("DROP"),
+                    is_of_iptables: true,
+                    ..Chain::default()
+                };
                 self.tables.entry(table.clone()).or_default().insert(name.to_owned(), chain);
             } else if let Some(rest) = line.strip_prefix("-A ") {
                 let (name, rule) = rest.split_once(' ').unwrap_or((rest, ""));

@@ -1,34 +1,44 @@
-//! Evaluates the host's own netfilter rules, which Skep never changes: whether they drop packets that a node needs, and whether they can
-//! affect the packets that the eBPF programs would forward past them.
+//! Evaluates the host's own netfilter rules: whether they drop packets that a node needs, and whether they can affect the packets that the
+//! eBPF programs would forward past them. It also keeps the one rule that Skep writes ([`Acceptance`]).
 //!
 //! [`Rules`] are parsed from the output of `nft` and `iptables-save`.
 
+mod accept;
 mod connection;
 mod drops;
 mod evaluate;
+mod firewalld;
 mod flow;
 mod iptables;
 mod legacy;
+mod netlink;
 mod nftables;
 mod pod_traffic;
+mod programs;
+mod refusal;
+mod routes;
 mod rule;
-mod skipped;
 mod stock;
+pub mod survey;
+mod tables;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
-use std::process::Command;
 
 use evaluate::{Outcomes, RuleLocation};
 use flow::{OUTSIDE, Peer};
 use rule::{Chain, Field, Value, Verdict};
 
+pub use accept::{Acceptance, explain_missing_rule};
 pub use connection::Connection;
+pub use firewalld::{POLICY_FILES, Policy};
 pub use flow::{Flow, Hook, Machine, Port, addressed_interfaces, interface_of};
 pub use legacy::legacy_chains;
 pub use pod_traffic::{Effect, PodTraffic};
-pub use skipped::{DropRule, ServicePorts};
+pub use refusal::{DropRule, Findings, Refusal, ServicePorts};
+pub use routes::{explain_diversions, interfaces_to};
+pub use tables::{TableFlag, tables_with};
 
 /// How many of the addresses that rules name are tried as those of other machines.
 const MAX_PEERS: usize = 256;
@@ -86,6 +96,8 @@ pub struct Rules {
     tables: BTreeMap<String, Table>,
     /// The chains at the hooks `ingress` and `egress` that are in use. They are not evaluated.
     of_interfaces: Vec<ChainName>,
+    /// The tables that only their owners can change.
+    owned: BTreeSet<String>,
     /// Rules of bridges are not evaluated, but they may mark packets.
     has_bridge_rules: bool,
     /// A program has reported a problem, so rules or parts of them may be missing.
@@ -99,15 +111,12 @@ impl Rules {
         Self::try_read().unwrap_or_default()
     }
 
-    /// Reads the rules of this network namespace with the programs that list them; `None` if none of these is installed,
-    /// as in a container image.
+    /// Reads the rules of this network namespace with the programs that list them; `None` if none of these is installed.
     #[must_use]
     pub fn try_read() -> Option<Self> {
-        // `PATH` may lack the directories of system administration programs.
-        let path = std::env::var("PATH").unwrap_or_default() + ":/usr/sbin:/sbin";
         let (mut is_installed, mut is_incomplete) = (false, false);
-        let mut output_of = |program: &str, words: &[&str]| {
-            let Ok(output) = Command::new(program).args(words).env("PATH", &path).output() else {
+        let mut output_of = |name: &str, words: &[&str]| {
+            let Ok(output) = programs::output(name, words, "") else {
                 return String::new();
             };
             // Warnings begin with `#`. A program for a backend that the kernel lacks fails without output.
@@ -121,9 +130,13 @@ impl Rules {
         };
         // `-t` omits the elements of large sets. `-n` would show numbers instead of states and protocols.
         let nftables = output_of("nft", &["-jt", "list", "ruleset"]);
-        let iptables = IPTABLES.map(|program| output_of(program, &[])).concat();
+        let iptables = IPTABLES.map(|name| output_of(name, &[])).concat();
         let mut rules = is_installed.then(|| Self::parse(&nftables, &iptables))?;
         rules.is_incomplete |= is_incomplete;
+        let dormant = tables_with(TableFlag::Dormant).unwrap_or_default();
+        rules.tables.retain(|table, _| !dormant.contains(table));
+        rules.of_interfaces.retain(|chain| !dormant.contains(&chain.table));
+        rules.owned = tables_with(TableFlag::Owned).unwrap_or_default();
         Some(rules)
     }
 
@@ -190,8 +203,9 @@ impl Rules {
 
     /// An address of each network that a rule may accept, or excepts from a drop.
     fn admitted(&self, field: Field) -> impl Iterator<Item = IpAddr> {
-        let rules =
-            self.tables.values().flat_map(Table::values).flat_map(|chain| chain.rules.iter().flatten());
+        // Tailscale excepts a range of ChromeOS, in which there are no other machines.
+        let chains = self.tables.values().flatten().filter(|(name, _)| *name != "ts-input");
+        let rules = chains.flat_map(|(_, chain)| chain.rules.iter().flatten());
         let conditions = rules.flat_map(|rule| {
             rule.conditions.iter().filter(|one| one.negated || rule.verdict != Verdict::Drop)
         });
@@ -257,5 +271,18 @@ impl Rules {
     }
 }
 
+/// Removes the accept rule and its policy from this network namespace. Returns a description of each part that is left.
+#[must_use]
+pub fn remove_accept_rule() -> Vec<String> {
+    let rules = Rules::read();
+    let mut left = rules.keep(&Acceptance::default());
+    left.extend(firewalld::remove(&rules).err().map(|error| ("firewalld".to_owned(), error.to_string())));
+    left.into_iter()
+        .map(|(place, cause)| format!("the accept rule for pods in {place}, because {cause}"))
+        .collect()
+}
+
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod tests_in_kernel;

@@ -1,10 +1,13 @@
 //! Parses the output of `nft -j list ruleset` (libnftables-json(5)).
 
-use ipnet::IpNet;
+use std::net::IpAddr;
+
+use ipnet::{IpNet, IpSubnets, Ipv4Subnets, Ipv6Subnets};
 use serde_json::Value as Json;
 
+use super::accept::COMMENT;
 use super::rule::{Chain, Condition, Field, Rule, Value, Verdict, condition, hook, network, word};
-use super::{ChainName, IpFamily, Rules};
+use super::{ChainName, IpFamily, Rules, firewalld};
 
 impl Rules {
     /// Adds the output of `nft -j list ruleset`.
@@ -39,6 +42,7 @@ impl Rules {
                 if rule["expr"].as_array().into_iter().flatten().any(|part| part.get("xt").is_some()) {
                     chain.with_modules.push(chain.rules.len());
                 }
+                chain.handles.push(rule["handle"].as_u64().unwrap_or_default());
                 chain.rules.push(nftables_rules(rule));
             }
         }
@@ -49,7 +53,12 @@ impl Rules {
 fn nftables_rules(rule: &Json) -> Vec<Rule> {
     let made = |conditions: &[Condition], verdict, shown: &str| {
         // Not "rule 2", which iptables would take for a position.
-        let text = format!("rule with handle {} `{shown}`", rule["handle"]);
+        let own = if rule["comment"] == COMMENT || rule["chain"] == firewalld::CHAIN_OF_ENTRIES {
+            format!(" ({COMMENT})")
+        } else {
+            String::new()
+        };
+        let text = format!("rule with handle {} `{shown}`{own}", rule["handle"]);
         Rule { conditions: conditions.to_vec(), verdict, text }
     };
     let (mut rules, mut conditions) = (Vec::new(), Vec::new());
@@ -157,10 +166,11 @@ fn nftables_match(value: &Json) -> Vec<Condition> {
         _ => Field::Unknown,
     };
     let all = right["set"].as_array().or_else(|| right.as_array());
-    let values = match all {
-        Some(all) => all.iter().map(|one| nftables_value(field, one)).collect(),
-        None => nftables_value(field, right).map(|one| vec![one]),
-    };
+    let values = all.map_or(std::slice::from_ref(right), Vec::as_slice).iter().map(|one| match field {
+        Field::Source | Field::Destination => nftables_addresses(one),
+        _ => nftables_value(field, one).map(|one| vec![one]),
+    });
+    let values = values.collect::<Option<Vec<_>>>().map(|all| all.concat());
     conditions.push(condition(field, negated, values));
     conditions
 }
@@ -172,11 +182,20 @@ fn nftables_network(value: &Json) -> Option<IpNet> {
     }
 }
 
+/// The networks of an address, a prefix or a range.
+fn nftables_addresses(value: &Json) -> Option<Vec<Value>> {
+    let Some(range) = value.get("range") else { return Some(vec![Value::Net(nftables_network(value)?)]) };
+    let end = |at: usize| range[at].as_str()?.parse::<IpAddr>().ok();
+    let networks: IpSubnets = match (end(0)?, end(1)?) {
+        (IpAddr::V4(first), IpAddr::V4(last)) => Ipv4Subnets::new(first, last, 0).into(),
+        (IpAddr::V6(first), IpAddr::V6(last)) => Ipv6Subnets::new(first, last, 0).into(),
+        _ => return None,
+    };
+    Some(networks.map(Value::Net).collect())
+}
+
 fn nftables_value(field: Field, value: &Json) -> Option<Value> {
     let number = |value: &Json| value.as_u64().and_then(|number| u32::try_from(number).ok());
-    if matches!(field, Field::Source | Field::Destination) {
-        return nftables_network(value).map(Value::Net);
-    }
     if let Some(range) = value.get("range") {
         return Some(Value::Range(number(&range[0])?, number(&range[1])?));
     }

@@ -8,7 +8,7 @@ use super::flow::Packets;
 use super::{Hook, IpFamily};
 
 /// What a condition compares.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Field {
     Input,
     Output,
@@ -85,6 +85,10 @@ pub(super) struct Chain {
     pub(super) rules: Vec<Vec<Rule>>,
     /// Indexes of the rules that use modules of iptables, whose options `nft` does not show.
     pub(super) with_modules: Vec<usize>,
+    /// The handle of each rule, if `nft` has listed the chain.
+    pub(super) handles: Vec<u64>,
+    /// Whether `iptables-save` has listed all its rules.
+    pub(super) is_of_iptables: bool,
 }
 
 impl Chain {

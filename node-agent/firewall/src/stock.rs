@@ -1,10 +1,38 @@
-//! Pure: the rules with conditions that Docker, ufw and firewalld install by themselves, as parts of their refusal to forward.
+//! Pure: the rules that Docker, ufw and firewalld install by themselves, as parts of their refusal to forward.
 
 use super::evaluate::RuleLocation;
-use super::rule::{Field, Rule, Value, Verdict, word};
+use super::rule::{Condition, Field, Rule, Value, Verdict, word};
+
+/// The rule of ufw against a deprecated header of IPv6.
+const ROUTING_HEADER: &str = "rule `-m rt --rt-type 0 -j DROP`";
 
 pub(super) fn is_firewalld(at: RuleLocation<'_>) -> bool {
     at.table.ends_with(" firewalld")
+}
+
+/// Whether a rule without a condition is the default verdict of one of firewalld's zones.
+pub(super) fn is_zone_verdict(at: RuleLocation<'_>) -> bool {
+    is_firewalld(at) && at.chain.starts_with("filter_F") && !at.chain.contains("_policy_")
+}
+
+fn is_docker_bridge(name: &str) -> bool {
+    name.starts_with("docker") || name.strip_prefix("br-").is_some_and(|id| id.len() == 12)
+}
+
+/// Whether a rule is ufw's log of what it refuses, or Docker's SNAT for containers, whose packets always pass netfilter.
+pub(super) fn is_stock_action(at: RuleLocation<'_>, rule: &Rule) -> bool {
+    match (&rule.verdict, &rule.conditions[..]) {
+        (Verdict::Act, _) => {
+            at.chain.starts_with("ufw") && at.chain.ends_with("-after-logging-forward")
+                || rule.text == ROUTING_HEADER
+        }
+        (Verdict::Masquerade, [source, output]) => {
+            (source.field, source.negated, output.field, output.negated)
+                == (Field::Source, false, Field::Output, true)
+                && matches!(&output.values[..], [Value::Word(name)] if is_docker_bridge(name))
+        }
+        _ => false,
+    }
 }
 
 fn has_only_interfaces(rule: &Rule) -> bool {
@@ -12,11 +40,15 @@ fn has_only_interfaces(rule: &Rule) -> bool {
         && rule.conditions.iter().all(|one| matches!(one.field, Field::Input | Field::Output))
 }
 
-/// Whether a rule leads to the zone of an interface. In firewalld, each zone has its own default verdict.
+/// Whether a rule leads to the zone of an interface. In firewalld, each zone has its own default verdict. Version 2 repeats that for each
+/// zone of the destination.
 pub(super) fn selects_zone(at: RuleLocation<'_>, rule: &Rule) -> bool {
+    let selects = |one: &Condition| {
+        matches!(one.field, Field::Input | Field::Output | Field::Family | Field::Destination)
+    };
     is_firewalld(at)
         && matches!(at.chain, "filter_FORWARD_ZONES" | "filter_FORWARD_POLICIES")
-        && has_only_interfaces(rule)
+        && rule.conditions.iter().all(selects)
 }
 
 /// Whether a rule is in a chain in which firewalld repeats the sources of its zones as destinations.
@@ -42,14 +74,13 @@ pub(super) fn is_stock_drop(at: RuleLocation<'_>, rule: &Rule) -> bool {
             let ([Value::Word(name)], [Value::Net(net)]) = (&input.values[..], &to.values[..]) else {
                 return false;
             };
-            let is_bridge =
-                name.starts_with("docker") || name.strip_prefix("br-").is_some_and(|id| id.len() == 12);
-            let is_container = is_bridge && rest.is_empty() && net.prefix_len() == net.max_prefix_len();
+            let is_container =
+                is_docker_bridge(name) && rest.is_empty() && net.prefix_len() == net.max_prefix_len();
             (input.field, input.negated, to.field, to.negated)
                 == (Field::Input, true, Field::Destination, false)
                 && (is_container || net.addr().is_loopback())
         }
-        ("ufw6-before-forward", _) => rule.text == "rule `-m rt --rt-type 0 -j DROP`",
+        ("ufw6-before-forward", _) => rule.text == ROUTING_HEADER,
         ("filter_FORWARD", [state]) => is_firewalld(at) && state.values == [word("invalid")],
         // The reverse path, and IPv4 addresses within IPv6 addresses.
         ("filter_PREROUTING" | "filter_FORWARD", [family, other]) => {

@@ -23,7 +23,7 @@ fn outward() -> Flow {
 }
 
 /// A connection from a pod to the node's DNS server.
-fn dns() -> Flow {
+pub(super) fn dns() -> Flow {
     machine().received().remove(0)
 }
 
@@ -43,6 +43,8 @@ const UFW: &str = include_str!("fixtures/ufw.txt");
 const FIREWALLD: &str = include_str!("fixtures/firewalld.json");
 /// The same with 10.244.0.0/16 in the zone `trusted`, and with eth0 and port 10250 in the zone `public`.
 const FIREWALLD_OPENED: &str = include_str!("fixtures/firewalld-opened.json");
+/// Version 2.3 with the pods and the nodes in the zone `trusted`, and Skep's empty policy.
+const FIREWALLD_2: &str = include_str!("fixtures/firewalld-2.json");
 
 #[test]
 fn docker_drops_traffic_of_pods() {
@@ -93,13 +95,13 @@ fn firewalld_rejects_pods_without_a_zone() {
 
 #[test]
 fn nft_output_is_parsed() {
-    let has_nft = Command::new("nft").arg("--version").output().is_ok();
+    let has_nft = programs::program("nft").arg("--version").output().is_ok();
     if skep_testing::skip::unless_root() || skep_testing::skip::unless(has_nft, "nft") {
         return;
     }
     let thread = std::thread::spawn(|| {
         nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
-        let nft = |command: &str| assert!(Command::new("nft").arg(command).status().unwrap().success());
+        let nft = |command: &str| assert!(programs::program("nft").arg(command).status().unwrap().success());
         nft("add table inet t");
         nft("add chain inet t c { type filter hook input priority 0; policy drop; }");
         assert!(Rules::read().explain_drop(&dns()).is_some());
@@ -186,14 +188,18 @@ fn nft_verdict_maps_are_evaluated_and_unknown_matches_leave_doubt() {
     }
 }
 
-/// Whether rules are bypassed, and the problems if they are.
+fn pods() -> [ipnet::IpNet; 2] {
+    ["10.244.0.0/16", "fd00:10:244::/56"].map(|cidr| cidr.parse().unwrap())
+}
+
+/// Whether rules are bypassed, and what is beside the refusal.
 fn bypass(rules: &Rules) -> (bool, String) {
-    let pods = ["10.244.0.0/16", "fd00:10:244::/56"].map(|cidr| cidr.parse().unwrap());
     let uplinks = ["eth0", "docker0"].map(str::to_owned);
-    (
-        rules.reason_to_bypass(&pods, &uplinks).is_some(),
-        rules.explain_skipped(&pods, &uplinks, &[]).join("\n"),
-    )
+    match rules.refusal(&pods(), &uplinks, &[]) {
+        Some(Refusal::Alone(_)) => (true, String::new()),
+        Some(Refusal::Beside(other)) => (false, other),
+        None => (false, String::new()),
+    }
 }
 
 /// A table with all base chains, and the chain `DENY`, which drops everything.
@@ -214,13 +220,28 @@ fn firewalls_as_installed_are_bypassed_without_a_problem() {
         (FIREWALLD, ""),
         (FIREWALLD_OPENED, DOCKER),
         (FIREWALLD_OPENED, ""),
+        (FIREWALLD_2, ""),
     ] {
         assert_eq!(bypass(&Rules::parse(nftables, iptables)), (true, String::new()));
     }
 }
 
 #[test]
-fn other_rules_cause_no_bypass_and_are_named_beside_one() {
+fn a_ban_in_firewalld_2_applies_beside_the_entries_of_the_policy() {
+    let ban = serde_json::json!({"rule": {"family": "inet", "table": "firewalld", "chain": "filter_FWD_public_deny", "handle": 999,
+        "expr": [{"match": {"op": "==", "left": {"payload": {"protocol": "ip", "field": "saddr"}}, "right": "203.0.113.9"}}, {"drop": null}]}});
+    let mut listed: serde_json::Value = serde_json::from_str(FIREWALLD_2).unwrap();
+    listed["nftables"].as_array_mut().unwrap().push(ban);
+    let (rules, uplinks) = (Rules::parse(&listed.to_string(), ""), ["eth0".to_owned()]);
+    assert!(matches!(bypass(&rules), (false, rule) if rule.contains("handle 999")));
+    let acceptance = rules.acceptance(&pods(), &uplinks);
+    assert_eq!((acceptance.obstacles.len(), acceptance.ends("inet firewalld").len()), (0, 4));
+    assert_eq!(rules.keep(&acceptance), [], "`nft` does not change this table");
+    assert_eq!(rules.explain_forwarded(&acceptance, &pods(), &uplinks), Findings::default());
+}
+
+#[test]
+fn other_rules_cause_no_bypass_and_end_one() {
     let accepting = "-A FORWARD -s 10.244.0.0/16 -j ACCEPT\n-A FORWARD -d 10.244.0.0/16 -j ACCEPT";
     for (chain, rule) in [
         ("PREROUTING", "-s 198.51.100.0/24 -j DROP"),
@@ -232,31 +253,69 @@ fn other_rules_cause_no_bypass_and_are_named_beside_one() {
         ("FORWARD", "-p tcp -g DENY"),
         ("FORWARD", "-j NFQUEUE --queue-num 1"),
         ("POSTROUTING", "-d 192.0.2.9/32 -j DROP"),
+        ("POSTROUTING", "-s 10.244.0.0/16 -o wg0 -j MASQUERADE"),
+        ("PREROUTING", "-j MARK --set-mark 4"),
+        ("FORWARD", "-p tcp -j LOG"),
     ] {
         let own =
             table("mangle", &format!(":FORWARD DROP\n-A {chain} {rule}\n{accepting}\n-A FORWARD -j DENY"));
         assert!(!bypass(&iptables(&own)).0, "{rule}");
         let (is_bypassed, problems) = bypass(&iptables(&(own + DOCKER)));
-        assert!(is_bypassed && problems.contains(rule), "{rule}: {problems}");
+        assert!(!is_bypassed && problems.contains(rule), "{rule}: {problems}");
     }
     let only_https = table("mangle", ":FORWARD DROP\n-A FORWARD -p tcp --dport 443 -j ACCEPT") + DOCKER;
-    assert!(bypass(&iptables(&only_https)).1.contains("(policy drop, in chain FORWARD of table ip mangle)"));
-    let twice = table("filter", "-A FORWARD -j DROP\n-A FORWARD -p tcp -j ACCEPT\n-A FORWARD -j DROP");
-    assert!(bypass(&iptables(&twice)).1.contains("(rule `-j DROP`, in chain FORWARD"));
-    let bans: Vec<_> = (0..40).map(|host| format!("-A FORWARD -s 192.0.2.{host} -j DROP")).collect();
-    assert!(bypass(&iptables(&table("filter", &bans.join("\n")))).1.contains(", and 8 more, in chain"));
+    assert_eq!(
+        bypass(&iptables(&only_https)),
+        (false, "policy drop, chain FORWARD of table ip mangle".to_owned())
+    );
+    for (stock, chain) in [(DOCKER, "DOCKER-USER"), (UFW, "ufw-user-forward")] {
+        let rule = "-d 203.0.113.9/32 -j DROP";
+        let other = format!("rule `{rule}`, chain {chain} of table ip filter");
+        assert_eq!(bypass(&with_first(stock, chain, rule)), (false, other));
+    }
 }
 
 #[test]
-fn rules_that_are_not_read_are_named_beside_a_bypass() {
-    let early = nftables(serde_json::json!([
+fn rules_that_are_not_read_end_a_bypass() {
+    let early = serde_json::json!({"nftables": [
         {"chain": {"family": "netdev", "table": "t", "name": "c", "hook": "ingress", "policy": "accept"}},
         {"rule": {"family": "netdev", "table": "t", "chain": "c", "handle": 2, "expr": [{"drop": null}]}},
-    ]));
-    assert!(bypass(&early).1.contains("cannot evaluate, in chain c of table netdev t"));
+    ]});
+    assert_eq!(
+        bypass(&Rules::parse(&early.to_string(), DOCKER)),
+        (false, "chain c of table netdev t".to_owned())
+    );
     assert!(bypass(&Rules::parse("{\"nftables\": [", DOCKER)).1.contains("fail to list"));
     let used = [ChainName { table: "ip raw".to_owned(), chain: "PREROUTING".to_owned() }];
-    assert!(Rules::default().explain_skipped(&[], &[], &used)[0].contains("PREROUTING of table ip raw"));
+    let refusal = iptables(DOCKER).refusal(&pods(), &["eth0".to_owned()], &used);
+    assert_eq!(refusal, Some(Refusal::Beside(used[0].to_string())));
+}
+
+#[test]
+fn tailscale_causes_no_problem_and_its_snat_is_named() {
+    let uplinks = ["eth0", "tailscale0"].map(str::to_owned);
+    for policy in ["FORWARD ACCEPT", "FORWARD DROP"] {
+        for has_snat in [true, false] {
+            let text = include_str!("fixtures/tailscale.txt").replace("FORWARD ACCEPT", policy);
+            let rules = iptables(
+                &text
+                    .lines()
+                    .filter(|line| has_snat || !line.contains("MASQ"))
+                    .collect::<Vec<_>>()
+                    .join("\n"),
+            );
+            let found = rules.explain_forwarded(&rules.acceptance(&pods(), &uplinks), &pods(), &uplinks);
+            assert!(found.problems.is_empty(), "{found:?}");
+            let advice: Vec<bool> =
+                found.warnings.iter().map(|one| one.contains("--snat-subnet-routes=false")).collect();
+            assert_eq!(advice, Vec::from_iter(has_snat.then_some(true)), "{found:?}");
+        }
+    }
+    let docker = iptables(DOCKER);
+    assert_eq!(
+        docker.explain_forwarded(&docker.acceptance(&pods(), &uplinks), &pods(), &uplinks),
+        Findings::default()
+    );
 }
 
 #[test]
@@ -305,8 +364,8 @@ fn with_first(stock: &str, chain: &str, rule: &str) -> Rules {
 }
 
 #[test]
-fn the_default_verdict_of_an_allow_list_for_pods_is_named() {
-    for (rule, is_named) in [
+fn the_default_verdict_of_an_allow_list_for_pods_applies() {
+    for (rule, applies) in [
         ("-s 10.244.0.0/16 -p tcp --dport 443 -j ACCEPT", true),
         ("-s 10.244.1.0/24 -j ACCEPT", true),
         ("-d 10.244.0.0/16 -p tcp --dport 80 -j ACCEPT", true),
@@ -320,13 +379,14 @@ fn the_default_verdict_of_an_allow_list_for_pods_is_named() {
         ("-s 10.8.0.0/24 -p tcp -j ACCEPT", false),
     ] {
         for (stock, chain) in [(DOCKER, "FORWARD"), (DOCKER, "DOCKER-USER"), (UFW, "ufw-user-forward")] {
-            let (is_bypassed, problems) = bypass(&with_first(stock, chain, rule));
-            let names = problems.contains("drops the rest (policy drop, chain FORWARD");
-            assert_eq!(
-                (is_bypassed, names, problems.is_empty()),
-                (true, is_named, !is_named),
-                "{chain} {rule}: {problems}"
-            );
+            let rules = with_first(stock, chain, rule);
+            assert_eq!(bypass(&rules).0, !applies, "{chain} {rule}");
+            let (pods, uplinks) = (&pods()[..1], ["eth0".to_owned()]);
+            let refusals = rules.refusals(pods, &uplinks);
+            assert_eq!(refusals.iter().all(|one| one.rule != "policy drop"), applies, "{chain} {rule}");
+            // None of these lists admits all packets between pods.
+            let found = rules.explain_forwarded(&rules.acceptance(pods, &uplinks), pods, &uplinks);
+            assert_eq!(found.problems.is_empty(), !applies, "{chain} {rule}: {found:?}");
         }
     }
     // The zone `trusted` also has the other nodes, as `skep check` advises.

@@ -151,7 +151,9 @@ fn execute(cli: Cli) -> anyhow::Result<()> {
         Command::Status => status::status(&paths),
         Command::Reset(options) => reset::reset(&paths, options),
         Command::SupportBundle { output } => bundle::bundle(&paths, output.as_deref()),
-        Command::Check { upgrade: true, force, .. } => skep_launcher::upgrade::check(&paths, force),
+        Command::Check { upgrade: true, force, .. } => {
+            skep_launcher::upgrade::check(&paths, force, skep_check::check_upgrade)
+        }
         Command::Check { join, server, cis, .. } => skep_check::command(&paths, join, server, cis),
         Command::Completion { shell } => {
             clap_complete::generate(shell, &mut Cli::command(), "skep", &mut std::io::stdout());

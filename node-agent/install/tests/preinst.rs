@@ -110,7 +110,7 @@ fn a_server_refuses_while_another_machine_is_too_old() {
 }
 
 #[test]
-fn a_server_keeps_the_last_programs_that_have_passed_a_check() {
+fn a_node_keeps_the_last_programs_that_have_passed_a_check() {
     let machine = Machine::new(OLDEST);
     let names = ["bin/skep", "bin/skep-server", "bin/skep-agent", "bin/skep-dns", "lib/skep/skep-cni"];
     let (usr, former) = (machine.0.path().join("usr"), machine.0.path().join("usr/lib/skep/former"));
@@ -130,7 +130,8 @@ fn a_server_keeps_the_last_programs_that_have_passed_a_check() {
     fs::remove_file(former.join("bin/skep")).unwrap();
     assert_eq!(install("5"), "44444");
     fs::remove_dir_all(machine.0.path().join("var/lib/skep/store")).unwrap();
-    assert_eq!(install("6"), "", "it has no server");
+    fs::remove_file(former.join("bin/skep")).unwrap();
+    assert_eq!(install("6"), "55555", "it has no server");
 }
 
 #[test]

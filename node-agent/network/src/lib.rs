@@ -103,6 +103,7 @@ pub struct Network {
     attaching: Arc<Mutex<()>>,
     connected: Arc<parking_lot::Mutex<Connected>>,
     disconnected: Arc<parking_lot::Mutex<Vec<String>>>,
+    fault: Arc<parking_lot::Mutex<Option<String>>>,
 }
 
 /// The pods that are connected with the host: their addresses by name of the host end.
@@ -129,6 +130,7 @@ impl Network {
             changes: Arc::default(),
             attaching: Arc::default(),
             disconnected: Arc::default(),
+            fault: Arc::default(),
             connected: Arc::new(parking_lot::Mutex::new(connected)),
         })
     }
@@ -261,6 +263,16 @@ impl Network {
             Ok(conflict) => conflict,
             Err(e) => Some(format!("cannot read {}: {e}", self.config.conf_dir.display())),
         }
+    }
+
+    /// Sets why the host cuts all pods off from other machines, with the remedy.
+    pub fn set_fault(&self, fault: Option<String>) {
+        *self.fault.lock() = fault;
+    }
+
+    /// What [`Self::set_fault`] has set.
+    pub fn fault(&self) -> Option<String> {
+        self.fault.lock().clone()
     }
 
     /// Spawns the tasks that serve the CNI plugin, and restore pod networking when another program has changed it.

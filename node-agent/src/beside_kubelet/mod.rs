@@ -60,8 +60,8 @@ pub(crate) async fn run(
         limiter::spawn(agent.informers.pods.clone(), network, api);
     } else {
         agent.leave_network().await?;
+        agent.follow_pod_sockets().await;
     }
-    agent.follow_pod_sockets().await;
     let reporter = NodeReporter::new(&agent, None, pod_network);
     reporter.export(&agent);
     let listener = listen(flags, &agent.status).await;
@@ -93,10 +93,16 @@ fn unready(status: &AgentStatus, role: Role) -> Option<&'static str> {
     if status.last().is_none() {
         return Some("Services have not been applied yet\n");
     }
-    let lacks_policies = role == Role::Network && status.policies().is_none();
-    lacks_policies.then_some(
-        "network policies have not been applied yet, so new pods do not start: `kubectl skep status` says why\n",
-    )
+    if role != Role::Network {
+        return None;
+    }
+    if status.policies().is_none() {
+        return Some(
+            "network policies have not been applied yet, so new pods do not start: `kubectl skep status` says why\n",
+        );
+    }
+    let may_be_cut_off = status.host_routing().is_none() || status.has_problems(Subject::AcceptRule);
+    may_be_cut_off.then_some("the host's firewall may cut pods off: `kubectl skep status` says why\n")
 }
 
 /// Responds to requests for metrics, status, traffic, traces and readiness.
@@ -180,6 +186,7 @@ pub(crate) async fn remove(flags: &Flags) -> anyhow::Result<()> {
         }
         let cidrs = skep_client::PodCidrs::stored(&pod_networks(flags), &flags.data_dir);
         failures.extend(routes::remove(&cidrs).await.err().map(|error| format!("{error:#}")));
+        failures.extend(skep_firewall::remove_accept_rule());
     }
     let (bpffs, cluster, node) = (&flags.bpffs, &flags.cluster_name, &flags.node_name);
     failures.extend(skep_dataplane::remove_all(bpffs, cluster, node).err().map(|error| error.to_string()));
@@ -209,7 +216,7 @@ mod tests {
     use skep_observe::PolicyReport;
 
     #[test]
-    fn agent_that_may_not_read_policies_is_not_ready() {
+    fn agent_without_policies_or_its_accept_rule_is_not_ready() {
         let status = AgentStatus::default();
         assert!(unready(&status, Role::Services).is_some());
         let (at, took) = (Timestamp::UNIX_EPOCH, Duration::ZERO);
@@ -217,6 +224,10 @@ mod tests {
         assert_eq!(unready(&status, Role::Services), None, "the other CNI plugin enforces them");
         assert!(unready(&status, Role::Network).is_some_and(|why| why.contains("new pods do not start")));
         status.policies_synced(PolicyReport::default(), took);
+        assert!(unready(&status, Role::Network).is_some(), "before the first check of the firewall");
+        status.set_host_routing(skep_observe::RoutingReport { ebpf: false, reason: String::new() });
         assert_eq!(unready(&status, Role::Network), None);
+        status.set_problems(Subject::AcceptRule, vec!["the table has an owner".to_owned()]);
+        assert!(unready(&status, Role::Network).is_some_and(|why| why.contains("firewall")));
     }
 }

@@ -1,6 +1,7 @@
 //! Pure: whether the eBPF programs or the kernel forward the packets of pods, and why.
 
 use skep_dataplane::Forwarding;
+use skep_firewall::survey::{Finding, Kind};
 use std::time::{Duration, Instant};
 
 /// How long rules have to stay away before they count as removed: a firewall has none, or only some, while it is reloaded.
@@ -12,27 +13,6 @@ pub(crate) enum HostRouting {
     Auto,
     Ebpf,
     Kernel,
-}
-
-/// What a host does with forwarded packets. Each kind takes precedence over those before it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Kind {
-    /// Rules may apply to them, unless they go from a pod to a pod.
-    RulesForOthers,
-    /// Rules may apply to any of them.
-    Rules,
-    /// The firewall refuses to forward by default, so pods have a network only if it is bypassed.
-    Drop,
-    /// IPsec protects them: pods rather have no network than send plain text.
-    Encryption,
-}
-
-/// Something on the host that only packets on the kernel's path pass.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Finding {
-    pub(super) kind: Kind,
-    /// Its name, such as `chain FORWARD of table ip filter`.
-    pub(super) name: String,
 }
 
 /// The path of packets, and its reason. `found` is the finding that takes precedence.
@@ -49,17 +29,17 @@ pub(super) fn choose(setting: HostRouting, found: Option<&Finding>) -> (Forwardi
         (HostRouting::Auto, Some(Finding { kind: Kind::RulesForOthers, name })) => {
             (Forwarding::BetweenPods, format!("only between pods: {name} may apply to their other packets"))
         }
-        (HostRouting::Auto, Some(Finding { kind: Kind::Drop, name })) => {
-            (Forwarding::Bypass, format!("the host's firewall would drop packets of pods ({name})"))
+        (HostRouting::Auto, Some(Finding { kind: Kind::Refusal, name })) => {
+            (Forwarding::Bypass, format!("the host's firewall only refuses to forward by default ({name})"))
         }
-        (HostRouting::Auto, Some(Finding { kind: Kind::Rules | Kind::Encryption, name })) => {
+        (HostRouting::Auto, Some(Finding { kind: Kind::Rules, name })) => {
             (Forwarding::Kernel, format!("{name} may apply to packets of pods"))
         }
     }
 }
 
 /// The findings of successive checks, without the gaps of a firewall that is reloaded.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Debounced {
     found: Option<Finding>,
     /// Since when checks have found less than that.
@@ -78,7 +58,7 @@ impl Debounced {
 
     /// Whether only the evaluation of rules keeps packets on the path of the eBPF programs.
     pub(super) fn relies_on_evaluation(&self) -> bool {
-        self.found.as_ref().is_none_or(|found| found.kind == Kind::RulesForOthers)
+        self.found.as_ref().is_none_or(|found| found.kind < Kind::Rules)
     }
 
     /// Whether another check has to confirm the last one.
@@ -91,7 +71,7 @@ impl Debounced {
 mod tests {
     use super::*;
     use Forwarding::{BetweenPods, Bypass, Ebpf, Kernel};
-    use Kind::{Drop, Encryption, Rules, RulesForOthers};
+    use Kind::{Refusal, Rules, RulesForOthers};
 
     fn finding(kind: Kind) -> Finding {
         Finding { kind, name: "chain a".to_owned() }
@@ -100,13 +80,12 @@ mod tests {
     #[test]
     fn setting_overrides_the_findings() {
         for (setting, expected) in [
-            (HostRouting::Auto, [Ebpf, BetweenPods, Kernel, Bypass, Kernel]),
-            (HostRouting::Ebpf, [Ebpf, Bypass, Bypass, Bypass, Bypass]),
-            (HostRouting::Kernel, [Kernel; 5]),
+            (HostRouting::Auto, [Ebpf, BetweenPods, Bypass, Kernel]),
+            (HostRouting::Ebpf, [Ebpf, Bypass, Bypass, Bypass]),
+            (HostRouting::Kernel, [Kernel; 4]),
         ] {
-            for (kind, expected) in [None, Some(RulesForOthers), Some(Rules), Some(Drop), Some(Encryption)]
-                .into_iter()
-                .zip(expected)
+            for (kind, expected) in
+                [None, Some(RulesForOthers), Some(Refusal), Some(Rules)].into_iter().zip(expected)
             {
                 let (path, reason) = choose(setting, kind.map(finding).as_ref());
                 assert_eq!(path, expected, "{setting:?} {kind:?}");
@@ -121,19 +100,19 @@ mod tests {
         let (mut debounced, began) = (Debounced::default(), Instant::now());
         for (second, found, counts) in [
             (0, None, None),
-            (1, Some(Rules), Some(Rules)),
-            (2, Some(Drop), Some(Drop)),
+            (1, Some(Refusal), Some(Refusal)),
+            (2, Some(Rules), Some(Rules)),
             // Two reloads.
-            (20, None, Some(Drop)),
-            (25, Some(Rules), Some(Drop)),
-            (29, Some(Drop), Some(Drop)),
-            (40, None, Some(Drop)),
-            (41, Some(Drop), Some(Drop)),
-            // The firewall accepts packets of pods, and then it is turned off.
-            (50, Some(Rules), Some(Drop)),
-            (60, Some(Rules), Some(Rules)),
-            (61, None, Some(Rules)),
-            (70, None, Some(Rules)),
+            (20, None, Some(Rules)),
+            (25, Some(Refusal), Some(Rules)),
+            (29, Some(Rules), Some(Rules)),
+            (40, None, Some(Rules)),
+            (41, Some(Rules), Some(Rules)),
+            // The administrator's rules are deleted, and then the firewall is turned off.
+            (50, Some(Refusal), Some(Rules)),
+            (60, Some(Refusal), Some(Refusal)),
+            (61, None, Some(Refusal)),
+            (70, None, Some(Refusal)),
             (71, None, None),
         ] {
             let result = debounced.update(found.map(finding), began + Duration::from_secs(second));

@@ -1,11 +1,10 @@
-//! Checks the host's firewall and its other rules, which Skep never changes. They decide whether the eBPF programs or the kernel forward
-//! the packets of pods ([`choice`]). Traffic that the firewall drops nevertheless is reported with the rule that causes it, and so
-//! are rules that drop packets but do not apply.
+//! Checks the host's firewall and its other rules. They decide whether the eBPF programs or the kernel forward the packets of pods
+//! ([`choice`]). Where the kernel does although the firewall refuses to forward by default, the task keeps Skep's accept rule before that
+//! refusal. Traffic that the firewall drops nevertheless is reported with the rule that causes it.
 
 mod changes;
 mod choice;
 mod ports;
-mod survey;
 
 pub(crate) use choice::HostRouting;
 
@@ -15,20 +14,24 @@ use crate::routes::TUNNEL_NAMES;
 use crate::status::{AgentStatus, Subject};
 use crate::uplink::Uplinks;
 use changes::RuleChanges;
-use choice::{Debounced, Finding, Kind};
+use choice::Debounced;
 use ports::ExternalPorts;
 use skep_base::cidr::IpNet;
 use skep_client::Informer;
 use skep_client::PodCidrs;
 use skep_dataplane::k8s::SERVICE_NAME_LABEL;
 use skep_dataplane::{Forwarding, Ipv4Cidr};
-use skep_firewall::{Machine, Port, Rules, interface_of};
+use skep_firewall::survey::{self, Survey, Surveyed};
+use skep_firewall::{
+    Acceptance, Findings, Machine, Policy, Port, Rules, explain_diversions, explain_missing_rule,
+    interface_of,
+};
+use skep_network::Network;
 use skep_object::Object;
 use skep_observe::RoutingReport;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use survey::{Survey, Surveyed};
 use tokio::sync::watch;
 
 /// Interval between checks, which start the programs that list rules.
@@ -56,45 +59,62 @@ pub(crate) struct RequiredTraffic {
     pub(crate) tunnel_port: u16,
 }
 
-/// Result of a check.
-#[derive(Debug, Default, PartialEq, Eq)]
-struct FirewallCheck {
-    /// The blanket refusal to forward pod traffic.
-    drops_pods: Option<String>,
-    /// The problems for the other rules that drop, for the case that the firewall is bypassed.
-    skipped: Vec<String>,
-    /// The problem for any rule that drops forwarded pod traffic, for the case that the firewall is not bypassed.
-    blocks_pods: Option<String>,
-    problems: Vec<String>,
-    /// What it may block, depending on rules that cannot be evaluated. Only logged, since nothing may be wrong.
-    doubt: Option<String>,
+/// The result of a check.
+#[derive(Debug, Default)]
+struct Checked {
+    findings: Findings,
+    /// Why the accept rule is missing although pods need it.
+    obstacles: Vec<String>,
+    /// Whether there is a blanket refusal.
+    refuses: bool,
 }
 
-impl FirewallCheck {
-    /// The result if no program lists the rules, as in the image for clusters with a kubelet.
-    fn without_rules() -> Self {
-        Self { drops_pods: survey::dropping_chain(), ..Self::default() }
-    }
+/// What a check passes on to the next one.
+#[derive(Default)]
+struct Remembered {
+    debounced: Debounced,
+    /// Only a host with rules has them.
+    ports: Option<ExternalPorts>,
+    policy: Policy,
+}
 
-    /// The results for two pod CIDRs together.
-    fn merge(mut self, other: Self) -> Self {
-        let further: Vec<String> =
-            other.problems.into_iter().filter(|one| !self.problems.contains(one)).collect();
-        self.problems.extend(further);
-        Self {
-            drops_pods: self.drops_pods.or(other.drops_pods),
-            blocks_pods: self.blocks_pods.or(other.blocks_pods),
-            doubt: self.doubt.or(other.doubt),
-            ..self
+/// Keeps the accept rule where the path needs it, and deletes it elsewhere. Returns what the firewall then does to forwarded packets.
+fn keep_accept_rule(
+    (rules, policy): (&Rules, &mut Policy),
+    setting: HostRouting,
+    path: Forwarding,
+    pods: &[IpNet],
+    uplinks: &[String],
+) -> Checked {
+    let is_needed = setting == HostRouting::Auto && path != Forwarding::Bypass;
+    let acceptance = if is_needed { rules.acceptance(pods, uplinks) } else { Acceptance::default() };
+    let mut checked = Checked::default();
+    if path != Forwarding::Bypass {
+        checked.findings = rules.explain_forwarded(&acceptance, pods, uplinks);
+    }
+    let mut failures = rules.keep(&acceptance);
+    let may_have_policy = setting == HostRouting::Auto || rules.has_accept_rule();
+    if let Some(Err(error)) = may_have_policy.then(|| policy.keep(rules, &acceptance)) {
+        if is_needed || rules.has_accept_rule() {
+            failures.push(("firewalld".to_owned(), error.to_string()));
+        } else {
+            checked
+                .findings
+                .warnings
+                .push(format!("firewalld is not prepared for Skep's accept rule yet: {error}"));
         }
     }
-
-    /// The problems while packets of pods take this path.
-    fn problems_on(&self, path: Forwarding) -> Vec<String> {
-        let of_pods = self.blocks_pods.iter().filter(|_| path != Forwarding::Bypass);
-        let skipped = self.skipped.iter().filter(|_| path == Forwarding::Bypass);
-        of_pods.chain(skipped).chain(&self.problems).cloned().collect()
+    for (place, cause) in failures {
+        if is_needed {
+            checked.obstacles.push(explain_missing_rule(&place, &cause));
+        } else {
+            let problem =
+                format!("Skep cannot delete its accept rule from {place}, because {cause}: delete it there");
+            checked.findings.problems.push(problem);
+        }
     }
+    checked.obstacles.extend(acceptance.obstacles);
+    checked
 }
 
 impl RequiredTraffic {
@@ -110,14 +130,7 @@ impl RequiredTraffic {
     }
 
     /// `dns` is the port of the node's DNS server, to which pods connect. Other nodes arrive on the interface `own`.
-    fn check(
-        self,
-        rules: &Rules,
-        own: &str,
-        uplinks: &[String],
-        has_tunnel: bool,
-        dns: Option<u16>,
-    ) -> FirewallCheck {
+    fn check(self, rules: &Rules, own: &str, has_tunnel: bool, dns: Option<u16>) -> Findings {
         let dns = |protocol| dns.map(|port| Port { name: "DNS of pods", protocol, port });
         let from_pods: Vec<Port> = ["udp", "tcp"].into_iter().filter_map(dns).collect();
         let agent = Port { name: "logs, exec and metrics of this node", protocol: "tcp", port: self.port };
@@ -130,21 +143,11 @@ impl RequiredTraffic {
             from_pods: &from_pods,
             from_machines: &from_machines[..if has_tunnel { 2 } else { 1 }],
         };
-        let forwarded: Vec<_> =
-            uplinks.iter().flat_map(|uplink| Machine { uplink, ..machine }.forwarded()).collect();
         let to_machines = has_tunnel.then_some(Port { name: "the tunnel to other nodes", ..tunnel });
         let local = [machine.received(), machine.sent(to_machines.as_slice())].concat();
-        let pods = subnet(self.pods.addr.into(), self.pods.prefix);
-        let drops_pods = rules.reason_to_bypass(pods.as_slice(), uplinks).map(|rule| rule.to_string());
-        let blocks_pods = forwarded.iter().find_map(|flow| rules.explain_drop(flow));
-        let problems = rules.explain_drops(&local);
-        let undecided = if drops_pods.is_some() { local } else { [local, forwarded].concat() };
-        FirewallCheck {
-            drops_pods,
-            skipped: Vec::new(),
-            blocks_pods,
-            problems,
-            doubt: rules.explain_doubt(&undecided),
+        Findings {
+            problems: rules.explain_drops(&local),
+            warnings: Vec::from_iter(rules.explain_doubt(&local)),
         }
     }
 }
@@ -177,6 +180,7 @@ pub(crate) struct Firewall {
     pub(crate) slices: Informer,
     pub(crate) uplinks: watch::Receiver<Uplinks>,
     pub(crate) dataplane: DataplaneHandle,
+    pub(crate) network: Network,
     pub(crate) status: AgentStatus,
 }
 
@@ -184,23 +188,32 @@ impl Firewall {
     /// Runs until the agent exits. Until the first check, the path stays as the former agent has left it.
     pub(crate) async fn watch(self) {
         let changes = RuleChanges::subscribe();
-        let (mut debounced, mut logged, mut ports) = (Debounced::default(), Vec::new(), None);
+        let (mut remembered, mut logged, mut cut_off_since) = (Remembered::default(), Vec::new(), None);
         let _ = tokio::time::timeout(SYNC_TIMEOUT, self.slices.synced()).await;
         loop {
             let surveyed = self.survey().await;
-            let (problems, doubt) = match self.apply(surveyed.clone(), &mut debounced, &mut ports).await {
-                Ok(result) => result,
-                Err(error) => (vec![format!("cannot check the host's firewall: {error}")], None),
-            };
-            let warnings: Vec<String> = problems.iter().cloned().chain(doubt).collect();
+            let applied = self.apply(surveyed.clone(), &mut remembered).await;
+            let Checked { findings, obstacles, refuses } = applied.unwrap_or_else(|error| {
+                let problems = vec![format!("cannot check the host's firewall: {error}")];
+                Checked { findings: Findings { problems, warnings: Vec::new() }, ..Checked::default() }
+            });
+            // Warnings are only logged, since nothing may be wrong.
+            let warnings = [&obstacles[..], &findings.problems, &findings.warnings].concat();
             warnings.iter().filter(|one| !logged.contains(*one)).for_each(|one| tracing::warn!("{one}"));
             logged = warnings;
-            self.status.set_problems(Subject::Firewall, problems);
             let checked = Instant::now();
+            // A change can fail while the firewall is being reloaded.
+            cut_off_since = obstacles.first().map(|_| cut_off_since.unwrap_or(checked));
+            let lasts = cut_off_since.is_some_and(|since| checked - since >= SURVEY_PERIOD);
+            self.network.set_fault(obstacles.first().filter(|_| lasts).cloned());
+            self.status.set_problems(Subject::AcceptRule, obstacles);
+            self.status.set_problems(Subject::Firewall, findings.problems);
             loop {
+                let debounced = &remembered.debounced;
                 let is_due = changes.wait(SURVEY_PERIOD).await
                     || debounced.is_pending()
-                    || debounced.relies_on_evaluation() && !surveyed.legacy.is_empty()
+                    || cut_off_since.is_some()
+                    || (refuses || debounced.relies_on_evaluation()) && !surveyed.legacy.is_empty()
                     || checked.elapsed() >= PERIOD;
                 if is_due || self.survey().await != surveyed {
                     break;
@@ -209,72 +222,73 @@ impl Firewall {
         }
     }
 
-    async fn survey(&self) -> Surveyed {
+    /// The names of the uplinks and of the tunnels.
+    fn interfaces(&self) -> Vec<String> {
         let mut interfaces = self.uplinks.borrow().names.clone();
         interfaces.extend(TUNNEL_NAMES.map(str::to_owned));
-        let survey = Survey { pods: self.cidrs.all(), interfaces };
+        interfaces
+    }
+
+    async fn survey(&self) -> Surveyed {
+        let survey = Survey { pods: self.cidrs.all(), interfaces: self.interfaces() };
         let surveyed = tokio::task::spawn_blocking(move || survey.run()).await;
         surveyed.unwrap_or_else(|error| Surveyed::unreadable("the host", &error.into()))
     }
 
-    /// Checks the firewall and sets the path. Returns the problems, and [`FirewallCheck::doubt`].
-    async fn apply(
-        &self,
-        surveyed: Surveyed,
-        debounced: &mut Debounced,
-        ports: &mut Option<ExternalPorts>,
-    ) -> anyhow::Result<(Vec<String>, Option<String>)> {
-        let (check, surveyed) = self.check(surveyed, ports).await?;
-        let dropping = check.drops_pods.clone().map(|name| Finding { kind: Kind::Drop, name });
-        let found = debounced.update(surveyed.max(dropping), Instant::now());
-        let (path, reason) = choice::choose(self.setting, found);
-        let dataplane = self.dataplane.0.clone();
-        tokio::task::spawn_blocking(move || dataplane.set_forwarding(path)).await??;
-        let report = RoutingReport { ebpf: path != Forwarding::Kernel, reason };
-        if self.status.host_routing().as_ref() != Some(&report) {
-            tracing::info!(path = report.path(), reason = report.reason, "host routing");
-            self.status.set_host_routing(report);
-        }
-        Ok((check.problems_on(path), check.doubt))
-    }
-
-    /// Reads and evaluates the rules. Returns what they block, and what else decides the path. Only a host with rules keeps `ports`.
-    async fn check(
-        &self,
-        surveyed: Surveyed,
-        ports: &mut Option<ExternalPorts>,
-    ) -> anyhow::Result<(FirewallCheck, Option<Finding>)> {
+    /// Checks the firewall and sets the path.
+    async fn apply(&self, surveyed: Surveyed, remembered: &mut Remembered) -> anyhow::Result<Checked> {
         let (traffic, each) = (self.traffic, self.traffic.for_each_cidr(&self.cidrs));
         let servers = self.slices.labelled("kube-system", SERVICE_NAME_LABEL, "kube-dns");
         // None if the servers are pods in any of the CIDRs.
         let dns = each.iter().map(|traffic| dns_port(&servers, traffic.pods)).min().flatten();
         let (uplinks, dataplane) = (self.uplinks.borrow().clone(), self.dataplane.0.clone());
         let (setting, pods, services) = (self.setting, self.cidrs.all(), self.services.clone());
-        let followed = ports.take();
-        let check = move || {
-            let (rules, chains) = (Rules::try_read(), surveyed.chains());
+        let (interfaces, followed) = (self.interfaces(), remembered.ports.take());
+        let (mut next, mut policy) = (remembered.debounced.clone(), std::mem::take(&mut remembered.policy));
+        let apply = move || {
+            let listed = Rules::try_read();
+            let unlisted = if listed.is_none() { survey::dropping_chain() } else { None };
+            let rules = listed.unwrap_or_default();
             let own = interface_of(traffic.node).or_else(|| uplinks.main_name()).unwrap_or_default();
-            let mut check = if let Some(rules) = &rules {
-                let has_tunnel = dataplane.has_tunnel()?;
-                let checks =
-                    each.iter().map(|traffic| traffic.check(rules, &own, &uplinks.names, has_tunnel, dns));
-                checks.fold(FirewallCheck::default(), FirewallCheck::merge)
-            } else {
-                FirewallCheck::without_rules()
-            };
-            let rules = rules.unwrap_or_default();
-            if setting == HostRouting::Auto && check.drops_pods.is_some() {
-                check.skipped = rules.explain_skipped(&pods, &uplinks.names, &chains);
+            let refusal = rules.refusal(&pods, &uplinks.names, &surveyed.chains());
+            let refuses = refusal.is_some();
+            let found = surveyed.find(&rules, refusal, &own, traffic.tunnel_port);
+            let (path, reason) = choice::choose(setting, next.update(found, Instant::now()));
+            // The accept rule is there for as long as the kernel forwards.
+            if path == Forwarding::Bypass {
+                dataplane.set_forwarding(path)?;
+            }
+            // A firewall that does not refuse on an uplink gets no rule for the tunnel's sake.
+            let names = if refuses { &interfaces } else { &uplinks.names };
+            let Checked { mut findings, mut obstacles, .. } =
+                keep_accept_rule((&rules, &mut policy), setting, path, &pods, names);
+            dataplane.set_forwarding(path)?;
+            let unlisted = unlisted.filter(|_| setting == HostRouting::Auto);
+            let cause = "`nft` is not installed: install the package nftables";
+            obstacles.extend(unlisted.map(|chain| explain_missing_rule(&chain, cause)));
+            findings.problems.extend(explain_diversions(&pods));
+            let has_tunnel = dataplane.has_tunnel()?;
+            for local in each.iter().map(|traffic| traffic.check(&rules, &own, has_tunnel, dns)) {
+                let further: Vec<String> =
+                    local.problems.into_iter().filter(|one| !findings.problems.contains(one)).collect();
+                findings.problems.extend(further);
+                findings.warnings.extend(local.warnings);
             }
             let mut followed = (setting != HostRouting::Ebpf && rules != Rules::default())
                 .then(|| followed.unwrap_or_else(|| ExternalPorts::follow(&services)));
             if let Some(ports) = &mut followed {
-                check.problems.extend(rules.explain_ineffective(&ports.all(traffic.node.into())));
+                findings.problems.extend(rules.explain_ineffective(&ports.all(traffic.node.into())));
             }
-            anyhow::Ok(((check, surveyed.find(&rules, &own, traffic.tunnel_port)), followed))
+            let report = RoutingReport { ebpf: path != Forwarding::Kernel, reason };
+            let remembered = Remembered { debounced: next, ports: followed, policy };
+            anyhow::Ok((Checked { findings, obstacles, refuses }, report, remembered))
         };
-        let (result, followed) = tokio::task::spawn_blocking(check).await??;
-        *ports = followed;
+        let (result, report, next) = tokio::task::spawn_blocking(apply).await??;
+        *remembered = next;
+        if self.status.host_routing().as_ref() != Some(&report) {
+            tracing::info!(path = report.path(), reason = report.reason, "host routing");
+            self.status.set_host_routing(report);
+        }
         Ok(result)
     }
 }
@@ -282,9 +296,43 @@ impl Firewall {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::routes::isolated::isolated;
+    use std::process::Command;
 
     #[test]
-    fn forwarded_drops_are_bypassed_and_others_reported() {
+    fn the_accept_rule_is_there_only_while_the_kernel_forwards_by_the_agents_choice() {
+        isolated(async || {
+            let (pods, uplinks) = (["10.244.0.0/16".parse().unwrap()], ["eth0".to_owned()]);
+            let iptables = |words: &str| {
+                let done = Command::new("iptables-nft").args(words.split(' ')).output().unwrap();
+                assert!(done.status.success(), "{done:?}");
+                String::from_utf8(done.stdout).unwrap()
+            };
+            iptables("-P FORWARD DROP");
+            for (setting, path, entries, problems) in [
+                (HostRouting::Auto, Forwarding::Kernel, 2, 0),
+                (HostRouting::Auto, Forwarding::Bypass, 0, 0),
+                (HostRouting::Auto, Forwarding::Kernel, 2, 0),
+                (HostRouting::Kernel, Forwarding::Kernel, 0, 1),
+                (HostRouting::Ebpf, Forwarding::Bypass, 0, 0),
+            ] {
+                let Checked { findings, obstacles, .. } = keep_accept_rule(
+                    (&Rules::read(), &mut Policy::default()),
+                    setting,
+                    path,
+                    &pods,
+                    &uplinks,
+                );
+                assert_eq!(obstacles, [""; 0]);
+                let found =
+                    (iptables("-S FORWARD").matches("10.244.0.0/16").count(), findings.problems.len());
+                assert_eq!(found, (entries, problems), "{setting:?} {path:?}: {findings:?}");
+            }
+        });
+    }
+
+    #[test]
+    fn drops_of_the_nodes_own_traffic_are_reported() {
         let traffic = RequiredTraffic {
             node: [192, 0, 2, 10].into(),
             pods: "10.244.0.0/16".parse().unwrap(),
@@ -294,27 +342,15 @@ mod tests {
         let filters = |input: &str, forward: &str| {
             Rules::parse("", &format!("*filter\n:INPUT {input}\n:FORWARD {forward}\nCOMMIT\n"))
         };
-        let uplinks = ["eth0", "wg0"].map(str::to_owned);
-        let judge = |rules: &Rules, has_tunnel| traffic.check(rules, "wg0", &uplinks, has_tunnel, Some(53));
-        assert_eq!(judge(&filters("ACCEPT", "ACCEPT"), true), FirewallCheck::default());
-        let forward = judge(&filters("ACCEPT", "DROP"), false);
-        assert_eq!(forward.drops_pods.as_deref(), Some("policy drop, chain FORWARD of table ip filter"));
-        assert!(forward.problems_on(Forwarding::Bypass).is_empty(), "{forward:?}");
-        assert!(forward.problems_on(Forwarding::Kernel)[0].starts_with("traffic of pods is blocked"));
-        let on_one = judge(&filters("ACCEPT", "ACCEPT\n-A FORWARD -i wg0 -j DROP"), false);
-        assert!(
-            on_one.drops_pods.is_none() && on_one.blocks_pods.is_some(),
-            "a rule with a condition applies"
-        );
-        let but_one = filters("ACCEPT", "DROP\n-A FORWARD -i eth0 -j ACCEPT\n-A FORWARD -o eth0 -j ACCEPT");
-        assert!(judge(&but_one, false).drops_pods.is_some(), "any uplink counts");
-        let none = FirewallCheck::default();
+        let judge = |rules: &Rules, has_tunnel| traffic.check(rules, "wg0", has_tunnel, Some(53));
+        let none = Findings::default();
+        assert_eq!(judge(&filters("ACCEPT", "DROP"), true), none);
         let open = filters("DROP\n-A INPUT -i wg0 -j ACCEPT\n-A INPUT -i skep+ -j ACCEPT", "ACCEPT");
         assert_eq!(judge(&open, true), none, "other nodes arrive on the interface with the node's address");
         let unknown = judge(&filters("DROP\n-A INPUT -m set --match-set a src -j ACCEPT", "ACCEPT"), false);
-        assert!(unknown.problems.is_empty() && unknown.doubt.is_some(), "{unknown:?}");
+        assert!(unknown.problems.is_empty() && unknown.warnings.len() == 1, "{unknown:?}");
         let input = judge(&filters("DROP", "ACCEPT"), false);
-        assert!(input.drops_pods.is_none() && input.problems.len() == 1, "{input:?}");
+        assert_eq!(input.problems.len(), 1, "{input:?}");
         let names = "DNS of pods (TCP port 53); DNS of pods (UDP port 53); logs, exec and metrics of this node (TCP port 10250)";
         assert!(input.problems[0].starts_with(&format!("{names} are blocked")), "{input:?}");
         assert!(

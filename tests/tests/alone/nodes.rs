@@ -189,12 +189,24 @@ fn new_rules_of_a_host_apply_to_pods(cluster: &TestCluster, client: &Server, ser
     assert!(new.as_ref().is_err_and(|error| error.to_string().contains("refused")), "{new:?}");
     assert_eq!(ask()?, client.ips[0].to_string());
     nft("add chain inet own pods { policy drop; }")?;
-    cluster.wait("a problem that names the rules which the bypass skips", || {
-        let problems = cluster.read(&status)["problems"].to_string();
-        problems.contains("(rule with handle 2 `drop`, rule with handle 3 `reject`, in chain pods of")
-    })?;
-    client.connect(cluster, target)?;
-    nft("delete table inet own").map(drop)
+    // The second time, the firewall is reloaded without Skep's rule.
+    for _ in 0..2 {
+        cluster.wait("the accept rule", || {
+            nft("list chain inet own pods").is_ok_and(|rules| rules.contains("managed-by-skep"))
+        })?;
+        let new = client.connect(cluster, target);
+        assert!(new.as_ref().is_err_and(|error| error.to_string().contains("refused")), "{new:?}");
+        assert_eq!(ask()?, client.ips[0].to_string());
+        nft("flush chain inet own pods; add rule inet own pods tcp dport 8080 tcp flags == syn reject")?;
+    }
+    // An entry in a chain that several rules lead to would accept too much.
+    nft("flush chain inet own pods; add chain inet own pods { policy accept; }; add chain inet own end; \
+         add rule inet own end udp dport 9 drop; add rule inet own end drop; \
+         add rule inet own pods udp dport 7 jump end; add rule inet own pods jump end")?;
+    let has_fault = || cluster.read("/api/v1/nodes").to_string().contains("cannot add its accept rule");
+    cluster.wait("a node that is not Ready without its accept rule", has_fault)?;
+    nft("delete table inet own")?;
+    cluster.wait("the node to be Ready again", || !has_fault())
 }
 
 /// Routes exist without an agent, and the next agent repairs them.

@@ -1,4 +1,5 @@
-//! Two nodes that are joined only by WireGuard. The first has firewalld and an NFS server, the second Docker with a published port.
+//! Two nodes that are joined only by WireGuard. The first has firewalld and an NFS server, the second Docker with a published port,
+//! and later ufw.
 
 use std::path::Path;
 use std::thread;
@@ -22,6 +23,10 @@ const DOCKER: Check = check("docker", "a container of Docker with a published po
 const INIT: Check = check("init", "skep init", 360);
 const JOIN: Check = check("join", "skep join", 360);
 const HOSTS: Check = check("hosts", "pods reach Docker's port, and hosts behind WireGuard", 180);
+const DOCKER_USER: Check = check("docker_user", "a drop rule in DOCKER-USER applies to pods", 360);
+const UFW: Check = check("ufw", "ufw route deny applies to pods, also after a reload", 480);
+const ZONE: Check = check("zone", "the accept rule returns after a reload of firewalld", 360);
+const RULE_REMOVED: Check = check("rule_removed", "skep reset removes the accept rule", 360);
 const OWN_NAME: Check = check("own_name", "pods do not get the loopback address of the machine's name", 60);
 const NFS: Check = check("nfs", "a pod writes to an NFS volume", 240);
 const PRESSURE: Check = check("pressure", "memory pressure with cgroup v2 evicts pods", 240);
@@ -51,8 +56,13 @@ fn scenario(machines: &mut [Machine]) -> Result<()> {
     run(second, &JOIN, &join_arguments(&output)?)?;
     run(first, &NODES, &["machine1", "machine2"])?;
     run(first, &SPREAD, &["2"])?;
-    for check in [CONNECTIVITY, HOSTS, OWN_NAME, NFS, PRESSURE] {
+    for check in [CONNECTIVITY, HOSTS, OWN_NAME, NFS, ZONE, CONNECTIVITY] {
         run(first, &check, &[])?;
     }
-    Ok(())
+    for check in [DOCKER_USER, UFW] {
+        run(second, &check, &[])?;
+        run(first, &CONNECTIVITY, &[])?;
+    }
+    run(first, &PRESSURE, &[])?;
+    run(second, &RULE_REMOVED, &[]).map(drop)
 }

@@ -77,7 +77,7 @@ pub const SUITES: &[Suite] = &[
 pub const CROWDED: Suite = Suite {
     name: "crowded",
     system: "crowded",
-    more: &["docker.io", "firewalld", "nfs-kernel-server", "nftables", "wireguard-tools"],
+    more: &["docker.io", "firewalld", "nfs-kernel-server", "nftables", "ufw", "wireguard-tools"],
     disabled: &[
         "docker.service",
         "docker.socket",
@@ -87,7 +87,7 @@ pub const CROWDED: Suite = Suite {
         "rpcbind",
         "rpcbind.socket",
     ],
-    ..plain("bookworm", "Debian 12 with firewalld, Docker, WireGuard and NFS", true)
+    ..plain("bookworm", "Debian 12 with firewalld, Docker, ufw, WireGuard and NFS", true)
 };
 
 /// The smallest machine that is supported.

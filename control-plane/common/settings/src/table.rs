@@ -446,7 +446,7 @@ pub const KEYS: &[Key] = &[
     agent("host-routing", Kind::Choice(&["auto", "ebpf", "kernel"])).value("MODE").default("auto").help(
         "Who forwards packets between pods and the node's other interfaces: \"ebpf\", past netfilter \
          and IPsec policies; \"kernel\", through them; \"auto\" uses the kernel where the host has rules \
-         that may apply to these packets, except a firewall that refuses to forward",
+         that may apply to these packets, except a firewall that only refuses to forward",
     ),
     agent("xdp", Kind::Choice(&["off", "auto", "always"])).value("MODE").default("off").help(
         "Forward Service traffic for other nodes in the uplink's driver (XDP): \"off\"; \"auto\", if \

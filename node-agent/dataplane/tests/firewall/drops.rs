@@ -1,13 +1,13 @@
-//! One more rule that drops never lets a packet through, unless a problem names the skipped rule beside a blanket refusal.
+//! One more rule that drops never lets a packet through, and always applies.
 //!
-//! The kernel judges whether the names are complete: once the named rules are deleted, it has to forward every packet. The programs are
-//! not loaded; a bypass is taken to forward all packets of pods.
+//! The kernel judges. Where pods bypass the firewall, it has to forward every packet once the refusals are deleted. Where Skep adds its
+//! accept rule, the packets of pods have to fare as without the refusal, and all others as before. The programs are not loaded.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use skep_firewall::{ChainName, DropRule, PodTraffic, Rules};
+use skep_firewall::{Acceptance, ChainName, DropRule, Effect, PodTraffic, Refusal, Rules};
 use skep_testing::{Random, run};
 
 use super::{ACK, Addresses, FAMILIES, Router, SYN, condition, feed, lacks_programs};
@@ -41,10 +41,11 @@ const CONDITIONS: [[&str; 2]; 5] = [
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Outcome {
     RulesApply,
-    BypassWithoutProblem,
-    BypassWithProblem,
-    /// The added rule is the refusal.
-    NewBypass,
+    Bypass,
+    /// The accept rule was compared with the absence of the refusal.
+    Accepted,
+    /// The refusal is no policy, so that its absence would bring further rules into effect.
+    NotCompared,
 }
 
 /// A network namespace with a table for generated rules.
@@ -134,9 +135,11 @@ impl Host {
         }
     }
 
-    /// Sends packets of pods, and answers them. All have to arrive that the programs would forward.
-    fn send(&mut self) {
+    /// Sends packets, and answers them. All have to arrive that the programs would forward. Returns whether each first packet has arrived:
+    /// of those with an address of pods, and of the others.
+    fn send(&mut self) -> [Vec<bool>; 2] {
         let hosts = self.router.of.hosts.map(|(host, _)| host.parse::<IpAddr>().unwrap());
+        let (pods, mut results) = (self.router.of.pods.parse::<IpNet>().unwrap(), [Vec::new(), Vec::new()]);
         for ip in
             hosts.into_iter().flat_map(|from| hosts.map(|to| Ip::new(from, to))).filter(|ip| ip.src != ip.dst)
         {
@@ -144,49 +147,68 @@ impl Host {
             let tcp = [(22, SYN), (80, SYN), (443, SYN), (81, SYN | ACK), (82, ACK), (83, 0), (84, 0x3f)];
             let tcp = tcp.map(|(port, flags)| Packet::tcp(ip, self.port, port, flags));
             let udp = [53, 80].map(|port| Packet::udp(ip, self.port, port, true));
-            for arrived in tcp.iter().chain(&udp).filter_map(|packet| self.router.judge(packet)) {
-                self.router.judge(&arrived.answer());
+            for arrived in tcp.iter().chain(&udp).map(|packet| self.router.judge(packet)) {
+                results[usize::from(!pods.contains(&ip.src) && !pods.contains(&ip.dst))]
+                    .push(arrived.is_some());
+                if let Some(arrived) = arrived {
+                    self.router.judge(&arrived.answer());
+                }
             }
             self.router.judge(&Packet::ping(ip, self.port));
         }
+        results
     }
 
-    /// Adds a rule that drops, and checks what the agent would do.
+    /// May add a rule that drops, and checks what the agent would do.
     fn judge_one_more_drop(mut self) -> Outcome {
         let of = self.router.of;
         let (uplinks, pods) = (["eth0", "br0"].map(str::to_owned), [of.pods.parse::<IpNet>().unwrap()]);
         let used = [ChainName { table: format!("{} drawn", of.family), chain: "FORWARD".to_owned() }];
-        let was_bypassed = !Rules::read().refusals(&pods, &uplinks).is_empty();
-        let is_default = self.add_random(4);
+        let had_refusal = !Rules::read().refusals(&pods, &uplinks).is_empty();
+        let is_default = !self.random.one_in(4) && self.add_random(4);
         let rules = Rules::read();
         let refusals = rules.refusals(&pods, &uplinks);
-        if refusals.is_empty() {
-            let traffic =
-                PodTraffic { pods: &pods, interfaces: &uplinks, to_pods: &uplinks[..1], tunnel_port: 4789 };
-            self.router.effect = rules.effect(&traffic, &used);
-            self.send();
-            return Outcome::RulesApply;
-        }
-        let skipped = rules.skipped(&pods, &uplinks, &used);
-        let problems = rules.explain_skipped(&pods, &uplinks, &used);
-        self.router.rules += &format!("{refusals:?}\n{problems:#?}");
-        assert!(
-            was_bypassed || is_default && refusals.len() == 1,
-            "a bypass without a refusal: {}",
-            self.router.rules
-        );
-        for DropRule { chain, rule, .. } in &skipped {
-            let names = |text: &String| {
-                text.contains(&chain.to_string()) && (text.contains(rule) || text.contains(" more, in "))
-            };
-            assert!(problems.iter().any(names), "{rule}: {}", self.router.rules);
-        }
-        skipped.iter().chain(&refusals).for_each(|rule| delete(rule, of.family));
-        self.send();
-        match (was_bypassed, problems.is_empty()) {
-            (false, _) => Outcome::NewBypass,
-            (true, true) => Outcome::BypassWithoutProblem,
-            (true, false) => Outcome::BypassWithProblem,
+        self.router.rules += &format!("{refusals:?}");
+        match rules.refusal(&pods, &uplinks, &used) {
+            None => {
+                let traffic = PodTraffic {
+                    pods: &pods,
+                    interfaces: &uplinks,
+                    to_pods: &uplinks[..1],
+                    tunnel_port: 4789,
+                };
+                self.router.effect = rules.effect(&traffic, &used);
+                self.send();
+                Outcome::RulesApply
+            }
+            Some(Refusal::Alone(_)) => {
+                assert!(had_refusal || is_default, "a bypass without a refusal: {}", self.router.rules);
+                refusals.iter().for_each(|rule| delete(rule, of.family));
+                self.send();
+                Outcome::Bypass
+            }
+            Some(Refusal::Beside(rule)) => {
+                self.router.effect = Some(Effect { is_between_pods: true, rule });
+                let [_, others] = self.send();
+                assert_eq!(rules.keep(&rules.acceptance(&pods, &uplinks)), [], "{}", self.router.rules);
+                let accepted = self.send();
+                assert!(accepted[1] == others, "packets of others: {}", self.router.rules);
+                if refusals.iter().any(|one| one.rule != "policy drop") {
+                    return Outcome::NotCompared;
+                }
+                assert_eq!(Rules::read().keep(&Acceptance::default()), [], "{}", self.router.rules);
+                refusals.iter().for_each(|rule| delete(rule, of.family));
+                let [unrefused, _] = self.send();
+                // Packets that leave the base chain early reach its policy past the accept rule.
+                let leaves =
+                    ["RETURN", "return", "-g ", "goto "].iter().any(|word| self.router.rules.contains(word));
+                let agree = accepted[0]
+                    .iter()
+                    .zip(&unrefused)
+                    .all(|(with, without)| with == without || leaves && !with);
+                assert!(agree, "packets of pods: {}", self.router.rules);
+                Outcome::Accepted
+            }
         }
     }
 }
@@ -204,8 +226,6 @@ fn delete(DropRule { chain: ChainName { table, chain }, rule, .. }: &DropRule, f
     } else if let Some(text) = rule.strip_prefix("rule `") {
         // A chain may have the same rule several times.
         (0..10).all(|_| iptables(format!("-D {chain} {}", text.trim_end_matches('`'))));
-    } else if rule == DropRule::UNREAD {
-        nft(format!("flush chain {table} {chain}; delete chain {table} {chain}"));
     } else if backend == "legacy" {
         iptables(format!("-P {chain} ACCEPT"));
     } else {
@@ -231,18 +251,20 @@ fn sample(
 /// `SKEP_FIREWALL_RULES` may name a folder whose files replace the generated rules: `*.nft` for `nft -f`, and all others for
 /// `iptables-restore`. They must not change or translate packets.
 #[test]
-fn one_more_drop_rule_lets_no_packet_through_unless_a_problem_names_the_skipped_rule() {
+fn one_more_drop_rule_applies_and_lets_no_packet_through() {
     if lacks_programs() {
         return;
     }
     let Some(folder) = std::env::var_os("SKEP_FIREWALL_RULES") else {
-        let counts = sample("generated", if run::is_long() { 2000 } else { 20 }, |seed| {
+        let counts = sample("generated", if run::is_long() { 2000 } else { 40 }, |seed| {
             let mut host = Host::new(seed, &FAMILIES[usize::from(seed.is_multiple_of(3))], "generated");
             host.generate();
             host
         });
         assert!(
-            counts.contains_key(&Outcome::RulesApply) && counts.contains_key(&Outcome::BypassWithProblem)
+            [Outcome::RulesApply, Outcome::Bypass, Outcome::Accepted]
+                .iter()
+                .all(|one| counts.contains_key(one))
         );
         return;
     };

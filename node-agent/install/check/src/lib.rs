@@ -12,6 +12,7 @@ mod ranges;
 mod trials;
 
 pub use benchmark::restrict_files;
+pub use firewall::check_upgrade;
 
 use anyhow::{Result, bail};
 use api_address::Stage;
@@ -53,6 +54,8 @@ pub enum Severity {
     Error,
     /// Something may not work.
     Warning,
+    /// Something that may be intended, or cannot be evaluated. It is a warning that `skep status` does not fail for.
+    Doubt,
 }
 
 /// A problem with its remedy.
@@ -75,6 +78,10 @@ impl Problems {
 
     fn warning(&mut self, message: impl Into<String>) {
         self.0.push(Problem { severity: Severity::Warning, message: message.into() });
+    }
+
+    fn doubt(&mut self, message: String) {
+        self.0.push(Problem { severity: Severity::Doubt, message });
     }
 
     /// The value of a result; its error becomes a problem.
@@ -118,6 +125,7 @@ pub fn run(paths: &Paths, settings: &Settings, part: Part) -> Vec<Problem> {
         // A joining machine does not know the port of the cluster's DNS yet: see `joining`.
         if part == Part::FirstServer || record.is_some() {
             ports::check_dns(paths, cluster.cluster_dns_port, &mut problems);
+            ranges::check_routing(paths, settings, &cluster, &mut problems);
         }
         // An existing node has its own routes to the cluster's ranges, which would be reported as overlaps.
         if part == Part::FirstServer && record.is_none() {
@@ -136,6 +144,7 @@ pub fn joining(paths: &Paths, settings: &Settings, cluster: &Cluster, part: Part
     let mut problems = Problems::default();
     let remedy = "change the addresses of that network, or create the cluster again with another";
     ranges::check(paths, settings, cluster, remedy, &mut problems);
+    ranges::check_routing(paths, settings, cluster, &mut problems);
     problems.ok(settings.network_mode());
     others::check_network(paths, settings, &mut problems);
     ports::check_dns(paths, cluster.cluster_dns_port, &mut problems);
@@ -158,7 +167,9 @@ pub fn adopted_api_address(paths: &Paths, settings: &Settings, cluster: &Cluster
 /// Prints problems; fails when one of them is an error.
 pub fn report(problems: &[Problem]) -> Result<()> {
     let of = |severity| problems.iter().filter(move |problem| problem.severity == severity);
-    of(Severity::Warning).for_each(|problem| terminal::report("warning", &problem.message));
+    of(Severity::Warning)
+        .chain(of(Severity::Doubt))
+        .for_each(|problem| terminal::report("warning", &problem.message));
     of(Severity::Error).for_each(|problem| terminal::report("error", &problem.message));
     match of(Severity::Error).count() {
         0 => Ok(()),
@@ -191,7 +202,7 @@ pub fn command(paths: &Paths, join: bool, server: bool, cis: bool) -> Result<()>
             .into_iter()
             .for_each(|text| problems.warning(text));
         let (warnings, errors): (Vec<_>, Vec<_>) =
-            problems.0.into_iter().partition(|one| one.severity == Severity::Warning);
+            problems.0.into_iter().partition(|one| one.severity != Severity::Error);
         // The warnings are this command's report, so they are wrapped in a pipe too, like that of `skep status`.
         for warning in warnings {
             eprint!("{}", terminal::wrap(&warning.message, "warning: ", "  "));
@@ -210,6 +221,7 @@ pub fn conflicts(paths: &Paths, settings: &Settings, cluster: &Cluster, part: Pa
     others::check(paths, settings, &mut problems);
     others::check_network(paths, settings, &mut problems);
     addresses::check(settings, part, &mut problems);
+    ranges::check_routing(paths, settings, cluster, &mut problems);
     firewall::check(paths, settings, cluster, part, &mut problems);
     problems.0
 }

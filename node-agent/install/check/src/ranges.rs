@@ -76,6 +76,22 @@ pub(super) fn check(
     }
 }
 
+/// The pod CIDRs of a cluster.
+pub(super) fn of_pods(cluster: &Cluster) -> Vec<IpNet> {
+    let all =
+        [&cluster.cluster_cidr, &cluster.added_cluster_cidrs].into_iter().flat_map(|list| list.split(','));
+    all.filter_map(|text| cidr::parse(text.trim())).collect()
+}
+
+/// Checks that no routing rule takes the packets for pods away from Skep's routes. Another CNI plugin may have tables of its own.
+pub(super) fn check_routing(paths: &Paths, settings: &Settings, cluster: &Cluster, problems: &mut Problems) {
+    if paths.is_machine() && !settings.has_external_network() {
+        skep_firewall::explain_diversions(&of_pods(cluster))
+            .into_iter()
+            .for_each(|text| problems.warning(text));
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

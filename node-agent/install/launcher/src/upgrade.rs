@@ -1,4 +1,4 @@
-//! The check between the installation of new programs and their first start on a server.
+//! The check between the installation of new programs and their first start on a machine of a cluster.
 //!
 //! Before a package replaces files, it keeps the former programs in [`Paths::former_programs`]. `skep run` starts those, also after a crash
 //! or a reboot, until the check has passed and has removed them.
@@ -34,18 +34,21 @@ fn running(paths: &Paths) -> Option<PathBuf> {
 pub fn unfinished(paths: &Paths) -> Option<String> {
     let is_replaced = || Some(running(paths)?.read_link().ok()?.to_string_lossy().ends_with(" (deleted)"));
     (programs::former(paths, "skep").is_some() || is_replaced()?).then(|| {
-        format!("the server still uses the program from before an installation: run `skep check --upgrade`, and if that passes, {RESTART}")
+        format!("this machine still uses the programs from before an installation: run `skep check --upgrade`, and if that passes, {RESTART}")
     })
 }
 
-/// Fails unless the installed `skep-server` accepts the settings and reads a copy of the server's data, and a snapshot has been written.
-/// Then `skep run` starts the installed programs. With `force`, failures are warnings.
-pub fn check(paths: &Paths, force: bool) -> Result<()> {
+/// A part of the check.
+type Step = fn(&Paths) -> Result<()>;
+
+/// Fails unless `of_node` passes and, on a server, the installed `skep-server` accepts the settings and reads a copy of the data, and a
+/// snapshot has been written. Then `skep run` starts the installed programs. With `force`, failures are warnings.
+pub fn check(paths: &Paths, force: bool, of_node: Step) -> Result<()> {
     let installed = programs::find(paths, "skep-server").and_then(|file| file.canonicalize().ok());
     let (former, running) = (programs::former(paths, "skep-server"), running(paths));
     let is_in_use = running.as_ref().is_some_and(|link| link.read_link().ok() == installed);
-    if !is_in_use && has_data(paths) {
-        let steps: [fn(&Paths) -> Result<()>; 2] = [read_copy, keep_snapshot];
+    if !is_in_use {
+        let steps: &[Step] = if has_data(paths) { &[of_node, read_copy, keep_snapshot] } else { &[of_node] };
         for error in steps.iter().filter_map(|step| step(paths).err()) {
             if !force {
                 bail!("{error:#}\n{}", advice(former.as_deref(), running.as_deref()));
@@ -101,8 +104,7 @@ fn advice(former: Option<&Path>, running: Option<&Path>) -> String {
     let version = output.split_whitespace().nth(1).unwrap_or("VERSION");
     let next = match former {
         Some(_) => format!("The machine keeps using version {version}, also after a reboot."),
-        None => "No package has kept the former programs, so the server's next start uses the new ones."
-            .to_owned(),
+        None => "No package has kept the former programs, so the next start uses the new ones.".to_owned(),
     };
     format!(
         "Nothing was restarted, and the data is unchanged. {next}\n\

@@ -311,6 +311,7 @@ impl NodeObject {
                 "container runtime network not ready: NetworkReady=false reason:OtherNetworkPlugin message:{why}"
             ));
         }
+        h.problems.extend(self.network.as_ref().and_then(Network::fault));
         if *self.shutdown.borrow() {
             h.problems.push(well_known::SHUTTING_DOWN.to_owned());
         }

@@ -186,6 +186,7 @@ step_dns() {
     [[ $status == *$'\nUid:\t'$(id -u skep-dns)$'\t'* && $status == *$'\nCapPrm:\t0000000000000000\n'* ]] || fail "skep-dns has $status"
     same "the clients of skep-dns for root" 200 "${clients[@]}"
     same "the clients of skep-dns for others" 403 setpriv --reuid=65534 --regid=65534 --clear-groups "${clients[@]}"
+    [ "$(systemctl show --property=NFileDescriptorStore --value skep-dns)" -ge 3 ] || fail "systemd does not keep the sockets of skep-dns"
 }
 
 # What tools on a node expect: logs, network namespaces, the machine's name servers.
@@ -668,6 +669,76 @@ step_hosts() {
     done
 }
 
+has_accept_rule() { [[ $(nft list ruleset 2>&1 && iptables-save) == *managed-by-skep* ]]; }
+lacks_accept_rule() { ! has_accept_rule; }
+
+# pod_gets URL: a request from the network namespace of a pod of this machine.
+pod_gets() {
+    nsenter --target "$(pod_process)" --net curl --silent --show-error --fail --max-time 5 "$1"
+}
+pod_lacks() { ! pod_gets "$1"; }
+
+pod_process() {
+    local pid
+    for pid in $(pgrep --full 'skep-demo serve'); do
+        ! grep -q kubepods "/proc/$pid/cgroup" || { echo "$pid" && return; }
+    done
+    fail "no pod runs on this machine"
+}
+
+# obeys ADD DELETE: a rule that these commands add and delete separates pods from the program of the first machine, and from nothing else.
+obeys() {
+    await 60 "the program, before the rule" pod_gets http://198.51.100.1:8080/
+    $1
+    await 120 "the accept rule" has_accept_rule
+    await 120 "the effect of '$1'" pod_lacks http://198.51.100.1:8080/
+    await 60 "the server, through the accept rule" pod_gets_server
+    skep status >/test/status 2>&1 || fail "a correct firewall is a problem: $(cat /test/status)"
+    $2
+    await 120 "the program, after the rule" pod_gets http://198.51.100.1:8080/
+}
+pod_gets_server() {
+    nsenter --target "$(pod_process)" --net curl --silent --show-error --fail --insecure --max-time 5 https://198.51.100.1:6443/readyz
+}
+
+step_docker_user() {
+    local rule='DOCKER-USER -d 198.51.100.1 -p tcp --dport 8080 -j DROP'
+    await 120 "the bypass of Docker's stock rules" lacks_accept_rule
+    obeys "iptables -I $rule" "iptables -D $rule"
+    await 120 "the return to the bypass" lacks_accept_rule
+}
+
+# A second rule stays, and with it the accept rule.
+step_ufw() {
+    local rule='deny proto tcp to 198.51.100.1 port 8080'
+    ufw default allow incoming
+    ufw route deny to 203.0.113.9
+    ufw --force enable
+    obeys "ufw route $rule" "ufw route delete $rule"
+    ufw reload
+    await 120 "the server, after a reload" pod_gets_server
+    has_accept_rule || fail "there is no accept rule after a reload: $(iptables-save)"
+}
+
+# A rule of the administrator for forwarded packets. A reload replaces firewalld's whole table.
+step_zone() {
+    lacks_accept_rule || fail "firewalld as it is installed gets an accept rule: $(nft list ruleset)"
+    firewall-cmd --permanent --new-policy=bans
+    firewall-cmd --permanent --policy=bans --add-ingress-zone=ANY
+    firewall-cmd --permanent --policy=bans --add-egress-zone=ANY
+    firewall-cmd --permanent --policy=bans --add-rich-rule='rule family=ipv4 destination address=203.0.113.9 drop'
+    for _ in 1 2; do
+        firewall-cmd --reload
+        await 120 "the accept rule" has_accept_rule
+    done
+}
+
+step_rule_removed() {
+    has_accept_rule || fail "there is no accept rule before the reset"
+    skep reset --force
+    lacks_accept_rule || fail "the accept rule stays: $(iptables-save)"
+}
+
 step_own_name() {
     local node answer
     node=$(kubectl get pod client --output 'jsonpath={.spec.nodeName}')
@@ -759,6 +830,17 @@ step_requests() {
         [[ $address != *:* ]] || host="[$address]"
         await 120 "the pod's request to $address" nsenter "$pod" skep-demo get "$host:8080" "/?pod-to-$address"
         await 120 "the machine's request to $address" skep-demo get "$host:8080" "/?node-to-$address"
+    done
+}
+
+# step_host_server ANSWER
+step_host_server() { systemd-run --setenv="POD_NAME=$1" "$(command -v skep-demo)" serve; }
+
+# step_host_requests ADDRESS:PORT…: the pod sends a request to each, whose path names both ends.
+step_host_requests() {
+    local target
+    for target; do
+        await 120 "the pod's request to $target" nsenter "$(pod_network)" skep-demo get "$target" "/?pod-to-$target"
     done
 }
 

@@ -1,6 +1,7 @@
-//! Removes a node's objects in the kernel: eBPF programs, interfaces, routes, cgroups.
+//! Removes a node's objects in the kernel: eBPF programs, interfaces, routes, the accept rule, cgroups.
 
 use super::{Leftovers, mounts};
+use skep_firewall::{POLICY_FILES, remove_accept_rule};
 use skep_host::entries::{self, names};
 use skep_host::programs::output;
 use skep_machine::Cluster;
@@ -32,6 +33,13 @@ pub(super) fn remove(paths: &Paths, was_node: bool, leftovers: &mut Leftovers) {
         let left = output(paths, "ip", &[family, "route", "show", "table", "all", "proto", PROTOCOL])
             .unwrap_or_default();
         left.lines().for_each(|route| leftovers.add(format!("the route {}", route.trim())));
+    }
+    if paths.is_machine() {
+        remove_accept_rule().into_iter().for_each(|part| leftovers.add(part));
+    }
+    // These also exist while firewalld is stopped.
+    for file in POLICY_FILES {
+        let _ = fs::remove_file(paths.at(file));
     }
     if !was_node {
         return;

@@ -8,7 +8,7 @@ use crate::volumes;
 use anyhow::{Result, bail};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
-use skep_check::Part;
+use skep_check::{Part, Problem, Severity};
 use skep_client::pod_cidrs;
 use skep_host::api::{Api, readiness};
 use skep_host::machine_runtime::MachineRuntime;
@@ -120,7 +120,7 @@ fn inspect(paths: &Paths, record: &Record) -> Report {
     match settings.and_then(|settings| record.cluster(&settings).map(|cluster| (settings, cluster))) {
         Ok((settings, cluster)) => {
             let found = skep_check::conflicts(paths, &settings, &cluster, Part::of(paths, record));
-            report.problems.extend(found.into_iter().map(|problem| problem.message));
+            report.add(found);
             report
                 .warnings
                 .extend(settings.network_mode().unwrap_or_default().limitation().map(str::to_owned));
@@ -304,6 +304,14 @@ fn certificates(paths: &Paths, record: &Record, report: &mut Report) {
 }
 
 impl Report {
+    /// Adds the results of checks. Doubts are no problems.
+    fn add(&mut self, found: Vec<Problem>) {
+        for Problem { severity, message } in found {
+            let list = if severity == Severity::Doubt { &mut self.warnings } else { &mut self.problems };
+            list.push(message);
+        }
+    }
+
     fn render(&self, now: Timestamp) -> String {
         let mut text = String::new();
         for (name, value) in &self.facts {
@@ -343,6 +351,15 @@ impl Report {
 mod tests {
     use super::*;
     use serde_json::json;
+
+    #[test]
+    fn doubts_about_the_firewall_are_warnings() {
+        let mut report = Report::default();
+        let problem = |severity| Problem { severity, message: format!("{severity:?}") };
+        report.add([Severity::Error, Severity::Doubt, Severity::Warning].map(problem).into());
+        assert_eq!(report.problems, ["Error", "Warning"]);
+        assert_eq!(report.warnings, ["Doubt"]);
+    }
 
     #[test]
     fn an_address_that_changed_while_the_programs_run_is_reported() {

@@ -1,12 +1,18 @@
-//! Blocking netlink dumps, and their attributes.
+//! Blocking netlink requests, and their attributes.
 
 use nix::libc::{EINVAL, EOPNOTSUPP, EPROTONOSUPPORT};
 use rtnetlink::packet_core::{
-    NLA_HEADER_SIZE, NLM_F_DUMP, NLM_F_REQUEST, NLMSG_DONE, NLMSG_ERROR, NetlinkBuffer, NlasIterator,
+    NLA_HEADER_SIZE, NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NLMSG_DONE, NLMSG_ERROR, NetlinkBuffer,
+    NlasIterator,
 };
 use rtnetlink::sys::protocols::NETLINK_NETFILTER;
 use rtnetlink::sys::{Socket, SocketAddr};
 use std::io;
+
+/// The address family of IPv4, which netfilter numbers alike.
+pub(super) const IPV4: u8 = 2;
+/// That of IPv6.
+pub(super) const IPV6: u8 = 10;
 
 /// Length of `struct nlmsghdr`.
 const HEADER_LEN: usize = 16;
@@ -20,7 +26,8 @@ pub(super) fn dump<T>(
     select: impl Fn(&[u8]) -> Option<T>,
 ) -> io::Result<Vec<T>> {
     let mut found = Vec::new();
-    let result = exchange(protocol, &request(kind, payload), &mut |payload| found.extend(select(payload)));
+    let result =
+        exchange(protocol, &request(kind, NLM_F_DUMP, payload), &mut |payload| found.extend(select(payload)));
     match result.as_ref().err().and_then(io::Error::raw_os_error) {
         Some(EPROTONOSUPPORT | EOPNOTSUPP) => Ok(found),
         // Netfilter's answer for a subsystem that it lacks.
@@ -29,12 +36,19 @@ pub(super) fn dump<T>(
     }
 }
 
-fn request(kind: u16, payload: &[u8]) -> Vec<u8> {
+/// Requests one object, and returns the payload of the answer.
+pub(super) fn get(protocol: isize, kind: u16, payload: &[u8]) -> io::Result<Vec<u8>> {
+    let mut answer = Vec::new();
+    exchange(protocol, &request(kind, NLM_F_ACK, payload), &mut |payload| answer = payload.to_vec())?;
+    Ok(answer)
+}
+
+fn request(kind: u16, flags: u16, payload: &[u8]) -> Vec<u8> {
     let mut request = [&[0; HEADER_LEN], payload].concat();
     let mut message = NetlinkBuffer::new(&mut request);
     message.set_length((HEADER_LEN + payload.len()) as u32);
     message.set_message_type(kind);
-    message.set_flags(NLM_F_REQUEST | NLM_F_DUMP);
+    message.set_flags(NLM_F_REQUEST | flags);
     request
 }
 

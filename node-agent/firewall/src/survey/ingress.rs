@@ -1,7 +1,7 @@
 //! Filters and eBPF programs of others at the ingress of an interface. They miss the packets that Skep's program redirects. Constants are
 //! from `linux/rtnetlink.h` and `linux/pkt_cls.h`.
 
-use super::netlink::{bytes, dump, text, value};
+use crate::netlink::{bytes, dump, text, value};
 use nix::libc::{RTM_GETTFILTER, TCA_KIND, TCA_OPTIONS};
 use nix::net::if_::if_nametoindex;
 use rtnetlink::sys::protocols::NETLINK_ROUTE;

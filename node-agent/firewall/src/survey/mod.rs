@@ -3,73 +3,109 @@
 
 mod ingress;
 mod ipsec;
-mod netlink;
 mod nftables;
-mod routes;
 mod routing_rules;
 
-use super::choice::{Finding, Kind};
-use crate::routes::TUNNEL_NAMES;
-use skep_base::cidr::IpNet;
-use skep_firewall::{ChainName, IpFamily, PodTraffic, Rules, legacy_chains};
+use crate::netlink::IPV6;
+use crate::{ChainName, IpFamily, PodTraffic, Refusal, Rules, interfaces_to, legacy_chains};
+use ipnet::IpNet;
 use std::io;
 
-// Address families, which netfilter numbers alike.
-const IPV4: u8 = 2;
-const IPV6: u8 = 10;
+/// What a host does with forwarded packets. Each kind takes precedence over those before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Kind {
+    /// Rules may apply to them, unless they go from a pod to a pod.
+    RulesForOthers,
+    /// The firewall refuses to forward by default, and has nothing else but stock rules.
+    Refusal,
+    /// Rules may apply to any of them.
+    Rules,
+}
+
+/// Something on the host that only packets on the kernel's path pass.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Finding {
+    /// What it does.
+    pub kind: Kind,
+    /// Its name, such as `chain FORWARD of table ip filter`.
+    pub name: String,
+}
+
+impl From<Refusal> for Finding {
+    fn from(refusal: Refusal) -> Self {
+        match refusal {
+            Refusal::Alone(name) => Self { kind: Kind::Refusal, name },
+            Refusal::Beside(name) => Self { kind: Kind::Rules, name },
+        }
+    }
+}
 
 /// Looks for one kind of rules, and returns the name of the first.
 type Search = fn(&Survey) -> io::Result<Option<String>>;
 
-/// The kinds of rules other than IPsec policies and netfilter's.
-const SEARCHES: [(&str, Search); 3] =
-    [("policy routing", Survey::routing_rules), ("tc", Survey::ingress), ("IPVS", |_| ipvs())];
+/// The kinds of rules other than netfilter's.
+const SEARCHES: [(&str, Search); 4] = [
+    ("IPsec", Survey::ipsec),
+    ("policy routing", Survey::routing_rules),
+    ("tc", Survey::ingress),
+    ("IPVS", |_| ipvs()),
+];
 
 /// Where packets of pods can be.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Survey {
+pub struct Survey {
     /// The pod CIDRs.
-    pub(super) pods: Vec<IpNet>,
+    pub pods: Vec<IpNet>,
     /// Names of the uplinks and the tunnel.
-    pub(super) interfaces: Vec<String>,
+    pub interfaces: Vec<String>,
 }
 
 /// The result of a survey.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Surveyed {
+pub struct Surveyed {
     survey: Survey,
     /// The finding that takes precedence, apart from chains. Rules that cannot be read count as one.
     found: Option<Finding>,
     /// The base chains that forwarded packets pass, of nftables.
     nftables: Vec<ChainName>,
     /// Those of iptables-legacy, whose rules change without a notification.
-    pub(super) legacy: Vec<ChainName>,
+    pub legacy: Vec<ChainName>,
 }
 
 impl Surveyed {
-    pub(super) fn unreadable(kind: &str, error: &io::Error) -> Self {
+    /// The result for a host on which rules of this kind cannot be read.
+    #[must_use]
+    pub fn unreadable(kind: &str, error: &io::Error) -> Self {
         Self { found: Some(unreadable(kind, error)), ..Self::default() }
     }
 
     /// The base chains that forwarded packets pass.
-    pub(super) fn chains(&self) -> Vec<ChainName> {
+    #[must_use]
+    pub fn chains(&self) -> Vec<ChainName> {
         [&self.nftables[..], &self.legacy].concat()
     }
 
-    /// The finding that takes precedence, given the rules of the chains. `own` is the interface with the node's address. Whether rules
-    /// certainly drop packets is not evaluated.
-    pub(super) fn find(self, rules: &Rules, own: &str, tunnel_port: u16) -> Option<Finding> {
+    /// The finding that takes precedence, given the rules of the chains. `own` is the interface with the node's address.
+    #[must_use]
+    pub fn find(
+        self,
+        rules: &Rules,
+        refusal: Option<Refusal>,
+        own: &str,
+        tunnel_port: u16,
+    ) -> Option<Finding> {
         let chains = self.chains();
         let Survey { pods, interfaces } = self.survey;
         if self.found.is_some() || chains.is_empty() {
             return self.found;
         }
+        if let Some(refusal) = refusal {
+            return Some(refusal.into());
+        }
         // Nodes that join later are reached by the tunnel or by the node's own network.
-        let routed = routes::interfaces_to(&pods);
+        let routed = interfaces_to(&pods);
         let leads_to_pods = |name: &&String| {
-            *name == own
-                || TUNNEL_NAMES.contains(&name.as_str())
-                || routed.as_ref().is_none_or(|all| all.contains(*name))
+            *name == own || name.starts_with("skep-") || routed.as_ref().is_none_or(|all| all.contains(*name))
         };
         let to_pods: Vec<String> = interfaces.iter().filter(leads_to_pods).cloned().collect();
         let traffic = PodTraffic { pods: &pods, interfaces: &interfaces, to_pods: &to_pods, tunnel_port };
@@ -83,9 +119,9 @@ impl Surveyed {
 
 impl Survey {
     /// Surveys this network namespace.
-    pub(super) fn run(&self) -> Surveyed {
-        let ipsec = self.ipsec().unwrap_or_else(|error| Some(unreadable("IPsec", &error)));
-        let found = ipsec.or_else(|| self.first(&SEARCHES));
+    #[must_use]
+    pub fn run(&self) -> Surveyed {
+        let found = self.first(&SEARCHES);
         match self.nftables().and_then(|nftables| Ok((nftables, self.legacy()?))) {
             Ok((nftables, legacy)) => Surveyed { survey: self.clone(), found, nftables, legacy },
             Err(error) => {
@@ -106,12 +142,10 @@ impl Survey {
         family != IPV6 || self.pods.iter().any(|range| range.addr().is_ipv6())
     }
 
-    fn ipsec(&self) -> io::Result<Option<Finding>> {
-        let finding = |policy: ipsec::Policy| {
-            let protects_pods = self.pods.iter().any(|range| policy.protects(range));
-            Finding { kind: if protects_pods { Kind::Encryption } else { Kind::Rules }, name: policy.name() }
-        };
-        Ok(ipsec::policies()?.into_iter().filter(|policy| self.has(policy.family)).map(finding).max())
+    fn ipsec(&self) -> io::Result<Option<String>> {
+        let policy = ipsec::policies()?.into_iter().find(|policy| self.has(policy.family));
+        let default = || ipsec::blocks_by_default().then(|| "the default policy of IPsec".to_owned());
+        Ok(policy.map(|policy| policy.name()).or_else(default))
     }
 
     fn nftables(&self) -> io::Result<Vec<ChainName>> {
@@ -151,7 +185,8 @@ fn ipvs() -> io::Result<Option<String>> {
 }
 
 /// The name of a chain of nftables that drops the forwarded packets which no rule accepts. For hosts whose rules no program lists.
-pub(super) fn dropping_chain() -> Option<String> {
+#[must_use]
+pub fn dropping_chain() -> Option<String> {
     nftables::chains()
         .ok()?
         .into_iter()

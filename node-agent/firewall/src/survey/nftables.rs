@@ -3,10 +3,9 @@
 //!
 //! Chains of the family `bridge` run on both paths. A flowtable gets its connections from a rule in one of these chains.
 
-use super::netlink::{bytes, dump, text, value};
-use super::{IPV4, IPV6};
+use crate::netlink::{IPV4, IPV6, bytes, dump, text, value};
+use crate::{ChainName, TableFlag, tables_with};
 use rtnetlink::sys::protocols::NETLINK_NETFILTER;
-use skep_firewall::ChainName;
 use std::io;
 
 /// Type of the request for chains: `NFT_MSG_GETCHAIN` of the subsystem nftables.
@@ -43,9 +42,11 @@ pub(super) struct Chain {
     pub(super) drops_forwarded: bool,
 }
 
-/// The chains of this network namespace.
+/// The chains of this network namespace, except those of dormant tables.
 pub(super) fn chains() -> io::Result<Vec<Chain>> {
-    dump(NETLINK_NETFILTER, GET_CHAINS, &[0; HEADER_LEN], parse)
+    let dormant = tables_with(TableFlag::Dormant)?;
+    let active = |message: &[u8]| parse(message).filter(|chain| !dormant.contains(&chain.name.table));
+    dump(NETLINK_NETFILTER, GET_CHAINS, &[0; HEADER_LEN], active)
 }
 
 fn parse(message: &[u8]) -> Option<Chain> {

@@ -1,15 +1,15 @@
 //! The IPsec policies that the kernel looks up when it forwards a packet. Constants are from `linux/xfrm.h`.
 
-use super::netlink::{bytes, dump, value};
-use super::{IPV4, IPV6};
-use crate::addresses::subnet;
+use crate::netlink::{IPV4, IPV6, bytes, dump, get, value};
+use ipnet::IpNet;
 use rtnetlink::sys::protocols::NETLINK_XFRM;
-use skep_base::cidr::IpNet;
 use std::io;
 use std::net::IpAddr;
 
 /// `XFRM_MSG_GETPOLICY`.
 const GET_POLICIES: u16 = 0x15;
+/// `XFRM_MSG_GETDEFAULT`, since Linux 5.16.
+pub(super) const GET_DEFAULTS: u16 = 0x28;
 
 // Offsets in `struct xfrm_userpolicy_info`, and its length.
 const DESTINATION: usize = 0;
@@ -35,23 +35,24 @@ pub(super) struct Policy {
     pub(super) family: u8,
     source: IpNet,
     destination: IpNet,
-    is_outbound: bool,
 }
 
 impl Policy {
     pub(super) fn name(&self) -> String {
         format!("the IPsec policy from {} to {}", self.source, self.destination)
     }
-
-    /// Whether it selects packets that are sent from this range.
-    pub(super) fn protects(&self, range: &IpNet) -> bool {
-        self.is_outbound && (self.source.contains(range) || range.contains(&self.source))
-    }
 }
 
 /// The policies of this network namespace, except those of XFRM interfaces: these apply on both paths.
 pub(super) fn policies() -> io::Result<Vec<Policy>> {
     dump(NETLINK_XFRM, GET_POLICIES, &[], parse)
+}
+
+/// Whether the kernel drops outgoing or forwarded packets that match no policy (`ip xfrm policy setdefault`).
+pub(super) fn blocks_by_default() -> bool {
+    // One action for each direction: in, forward and out.
+    let actions = get(NETLINK_XFRM, GET_DEFAULTS, &[0; 4]).unwrap_or_default();
+    actions.iter().skip(1).take(2).any(|action| *action == BLOCK)
 }
 
 fn parse(message: &[u8]) -> Option<Policy> {
@@ -63,11 +64,11 @@ fn parse(message: &[u8]) -> Option<Policy> {
     }
     let family = u16::from_ne_bytes(bytes(message, FAMILY)?).try_into().ok()?;
     let range = |at, prefix| match family {
-        IPV4 => subnet(IpAddr::from(bytes::<4>(message, at)?), prefix),
-        IPV6 => subnet(IpAddr::from(bytes::<16>(message, at)?), prefix),
+        IPV4 => IpNet::new(IpAddr::from(bytes::<4>(message, at)?), prefix).ok(),
+        IPV6 => IpNet::new(IpAddr::from(bytes::<16>(message, at)?), prefix).ok(),
         _ => None,
     };
     let [to, from] = bytes(message, PREFIX_LENGTHS)?;
     let (source, destination) = (range(SOURCE, from)?, range(DESTINATION, to)?);
-    Some(Policy { family, source, destination, is_outbound: direction == OUT })
+    Some(Policy { family, source, destination })
 }

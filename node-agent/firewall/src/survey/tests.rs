@@ -1,21 +1,20 @@
 use super::*;
-use crate::addresses::parse_subnet;
-use crate::routes::isolated::{interface, isolated};
-use std::process::Command;
+use crate::tests_in_kernel::{isolated, run};
 
 const DUAL_STACK: &[&str] = &["10.244.0.0/16", "fd00:10:244::/56"];
 const ESP: &str = "tmpl src 192.0.2.1 dst 192.0.2.2 proto esp mode tunnel";
 const FILTER: &str = "bpf bytecode '1,6 0 0 0'";
 
 fn survey(pods: &[&str]) -> Option<Finding> {
-    let pods = pods.iter().map(|range| parse_subnet(range).unwrap()).collect();
+    let pods = pods.iter().map(|range| range.parse().unwrap()).collect();
     let survey = Survey { pods, interfaces: ["gone", "eth0", "eth1"].map(str::to_owned).into() };
-    survey.run().find(&Rules::read(), "eth0", 4789)
+    let (surveyed, rules) = (survey.run(), Rules::read());
+    let refusal = rules.refusal(&survey.pods, &survey.interfaces, &surveyed.chains());
+    surveyed.find(&rules, refusal, "eth0", 4789)
 }
 
-fn run(script: &str) {
-    let done = Command::new("sh").args(["-ec", script]).output().unwrap();
-    assert!(done.status.success(), "{script}: {done:?}");
+fn interface(name: &str, net: &str) {
+    run(&format!("ip link add {name} up type bridge; ip address add {net} dev {name}; ip link set lo up"));
 }
 
 /// The command that creates the base chain `c` of the table `t`.
@@ -54,6 +53,12 @@ fn rules_for_forwarded_packets() -> Vec<(String, String)> {
         let script = format!("tc qdisc add dev eth0 {qdisc}; tc filter add dev eth0 ingress {FILTER}");
         all.push((script, "a tc filter (bpf) at the ingress of eth0".to_owned()));
     }
+    if crate::netlink::get(rtnetlink::sys::protocols::NETLINK_XFRM, ipsec::GET_DEFAULTS, &[0; 4]).is_ok() {
+        all.push((
+            "ip xfrm policy setdefault fwd block".to_owned(),
+            "the default policy of IPsec".to_owned(),
+        ));
+    }
     for command in ["ip rule", "ip -6 rule"] {
         all.push((format!("{command} add priority 9 table 7"), format!("rule 9 of `{command}`")));
     }
@@ -63,12 +68,15 @@ fn rules_for_forwarded_packets() -> Vec<(String, String)> {
 #[test]
 fn rules_for_forwarded_packets_are_found() {
     for (script, name) in rules_for_forwarded_packets() {
-        isolated(async move || {
-            interface("eth0", "192.0.2.1/24").await;
+        isolated(move || {
+            interface("eth0", "192.0.2.1/24");
             run(&script);
             let is_ipv6 = name.contains('6');
             let found = survey(DUAL_STACK).expect(&script);
-            assert!(found.kind == Kind::Rules && found.name.ends_with(&name), "{script}: {found:?}");
+            let refuses = name.to_lowercase().contains("forward") || script.contains("hook forward");
+            let is_alone = refuses && script.to_lowercase().contains("drop") && !is_ipv6;
+            let kind = if is_alone { Kind::Refusal } else { Kind::Rules };
+            assert!(found.kind == kind && found.name.ends_with(&name), "{script}: {found:?}");
             assert_eq!(survey(&DUAL_STACK[..1]).is_none(), is_ipv6, "{script}");
         });
     }
@@ -76,9 +84,9 @@ fn rules_for_forwarded_packets_are_found() {
 
 #[test]
 fn rules_for_an_interface_count_between_pods_if_it_leads_to_pods() {
-    isolated(async || {
-        interface("eth0", "192.0.2.1/24").await;
-        interface("eth1", "198.51.100.1/24").await;
+    isolated(|| {
+        interface("eth0", "192.0.2.1/24");
+        interface("eth1", "198.51.100.1/24");
         run(&chain("inet", "forward", "oifname \"eth1\" drop;"));
         let kind = || survey(DUAL_STACK).map(|found| found.kind);
         assert_eq!(kind(), Some(Kind::RulesForOthers));
@@ -98,9 +106,9 @@ fn rules_for_an_interface_count_between_pods_if_it_leads_to_pods() {
 
 #[test]
 fn rules_that_both_paths_pass_or_skip_do_not_count() {
-    isolated(async || {
-        interface("eth0", "192.0.2.1/24").await;
-        interface("other", "198.51.100.1/24").await;
+    isolated(|| {
+        interface("eth0", "192.0.2.1/24");
+        interface("other", "198.51.100.1/24");
         let mut scripts = vec![
             "true".to_owned(),
             chain("inet", "forward", ""),
@@ -108,6 +116,7 @@ fn rules_that_both_paths_pass_or_skip_do_not_count() {
             chain("ip6", "output", "counter;"),
             chain("bridge", "forward", "counter;"),
             chain("arp", "input", "counter;"),
+            chain("inet", "forward", "policy drop;").replace(" t {", " idle { flags dormant;"),
             "nft add rule inet t c counter; nft flush chain inet t c".to_owned(),
             format!("tc qdisc add dev eth0 clsact; tc filter add dev eth0 egress {FILTER}"),
             format!("tc qdisc add dev other clsact; tc filter add dev other ingress {FILTER}"),
@@ -129,19 +138,31 @@ fn rules_that_both_paths_pass_or_skip_do_not_count() {
 }
 
 #[test]
-fn ipsec_policies_for_packets_from_pods_take_precedence() {
-    for (from, to, rest, kind) in [
-        ("10.244.1.0/24", "10.244.2.0/24", format!("out {ESP}"), Kind::Encryption),
-        ("0.0.0.0/0", "198.51.100.0/24", format!("out {ESP}"), Kind::Encryption),
-        ("fd00::/8", "::/0", "out action block".to_owned(), Kind::Encryption),
-        ("192.0.2.1/32", "0.0.0.0/0", format!("out {ESP}"), Kind::Rules),
-        ("0.0.0.0/0", "192.0.2.1/32", format!("fwd {ESP}"), Kind::Rules),
-    ] {
-        isolated(async move || {
-            run(&chain("ip", "forward", "policy drop;"));
-            run(&format!("ip xfrm policy add src {from} dst {to} dir {rest}"));
-            let name = format!("the IPsec policy from {from} to {to}");
-            assert_eq!(survey(DUAL_STACK), Some(Finding { kind, name }), "{rest}");
+fn anything_beside_a_refusal_ends_the_bypass() {
+    let xfrm = |from: &str, to: &str, rest: &str| {
+        (
+            format!("ip xfrm policy add src {from} dst {to} dir {rest}"),
+            format!("the IPsec policy from {from} to {to}"),
+        )
+    };
+    let others = [
+        xfrm("10.244.1.0/24", "10.244.2.0/24", &format!("out {ESP}")),
+        xfrm("0.0.0.0/0", "198.51.100.0/24", &format!("out {ESP}")),
+        xfrm("fd00::/8", "::/0", "out action block"),
+        xfrm("192.0.2.1/32", "0.0.0.0/0", &format!("out {ESP}")),
+        xfrm("0.0.0.0/0", "192.0.2.1/32", &format!("fwd {ESP}")),
+    ];
+    let rules = rules_for_forwarded_packets()
+        .into_iter()
+        .filter(|(script, _)| !script.to_lowercase().contains("drop"));
+    for (script, name) in others.into_iter().chain(rules) {
+        isolated(move || {
+            interface("eth0", "192.0.2.1/24");
+            run(&chain("ip", "forward", "policy drop;").replace(" t ", " refusing "));
+            assert_eq!(survey(DUAL_STACK).map(|found| found.kind), Some(Kind::Refusal));
+            run(&script);
+            let found = survey(DUAL_STACK).expect(&script);
+            assert!(found.kind == Kind::Rules && found.name.ends_with(&name), "{script}: {found:?}");
         });
     }
 }
@@ -156,7 +177,7 @@ fn rules_that_cannot_be_read_count() {
 
 #[test]
 fn chains_that_drop_forwarded_packets_are_found() {
-    isolated(async || {
+    isolated(|| {
         run("iptables-nft -N DOCKER; iptables-nft -P INPUT DROP; iptables-nft -A FORWARD -j DOCKER");
         run("ip6tables-nft -P FORWARD DROP");
         assert_eq!(dropping_chain(), None);

@@ -1,7 +1,6 @@
 //! Rules of policy routing (`ip rule`), which include those of VRFs. Constants are from `linux/fib_rules.h`.
 
-use super::netlink::{bytes, dump, value};
-use super::{IPV4, IPV6};
+use crate::netlink::{IPV4, IPV6, bytes, dump, value};
 use nix::libc::RTM_GETRULE;
 use rtnetlink::sys::protocols::NETLINK_ROUTE;
 use std::io;
