@@ -1,6 +1,8 @@
 //! The handle through which async code calls the dataplane.
 
 use skep_dataplane::{Dataplane, Network, SocketScope, Tunnel, Uplinks};
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 /// Shared handle of the node's dataplane, with async wrappers for its blocking calls.
@@ -41,6 +43,13 @@ impl DataplaneHandle {
     pub(crate) async fn set_socket_scope(&self, scope: SocketScope) -> Result<bool, String> {
         let dataplane = self.0.clone();
         let done = tokio::task::spawn_blocking(move || dataplane.set_socket_scope(&scope)).await;
+        done.map_err(|e| e.to_string())?.map_err(|e| e.to_string())
+    }
+
+    /// Updates the addresses of nodes that pods reach through WireGuard.
+    pub(crate) async fn sync_encrypted_nodes(&self, addresses: BTreeSet<IpAddr>) -> Result<(), String> {
+        let dataplane = self.0.clone();
+        let done = tokio::task::spawn_blocking(move || dataplane.sync_encrypted_nodes(&addresses)).await;
         done.map_err(|e| e.to_string())?.map_err(|e| e.to_string())
     }
 

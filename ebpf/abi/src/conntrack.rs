@@ -32,6 +32,10 @@ pub enum CtKind {
     FirstFragment = 9,
     /// Answers to a UDP socket of the node that sends from the address and port of a front end. They must not get DNAT.
     Own = 10,
+    /// In `FRAGMENTS`: the egress policies of a pod have allowed the first fragment.
+    AllowedFragment = 11,
+    /// In `FRAGMENTS`: the first fragment has gone to another node without encryption.
+    PlainFragment = 12,
 }
 
 /// Key of `CONNTRACK`: the packet before translation.

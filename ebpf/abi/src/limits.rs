@@ -58,6 +58,8 @@ pub const NODES: u32 = 16_384;
 pub const POD_RANGES: u32 = 256;
 /// `NO_SNAT`: networks that pods reach with their own addresses.
 pub const NO_SNAT: u32 = 256;
+/// `ENCRYPTED_NODES`: up to 48 addresses of each of 5,000 nodes. Only its entries need memory.
+pub const ENCRYPTED_NODES: u32 = 262_144;
 /// `POOL_ADDRESSES`: addresses of load balancers and of the API servers.
 pub const POOL_ADDRESSES: u32 = 16_384;
 /// `SIGHTINGS`: bytes of the ring buffer, for about 6,500 records.

@@ -109,7 +109,8 @@ pub enum DropReason {
     SourceAddress = 10,
     /// It was sent to the UDP port of the tunnel by a pod, or by a machine that may not use the tunnel.
     TunnelSender = 11,
-    /// Pod traffic is encrypted, but the packet arrived on an uplink from a pod's address, or was about to leave by one for such an address.
+    /// Pod traffic is encrypted, but the packet arrived on an uplink from a pod's address, or was about to leave by one for such an address or
+    /// for a node.
     Unencrypted = 12,
     /// It needs SNAT, but its protocol has no ports.
     NoPorts = 13,

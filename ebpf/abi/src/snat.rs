@@ -34,6 +34,10 @@ const GOLDEN_RATIO: u32 = 0x9e37_79b9;
 /// a server that a pod is connected to.
 pub const MORE_PORTS: PortRange = PortRange { first: 7_000, count: 23_000 };
 
+/// The ports of connections to other nodes with [`flags::ENCRYPTED`]. All nodes must agree on them. By default, the kernel gives none of
+/// them to the node's own connections.
+pub const ENCRYPTED_PORTS: PortRange = PortRange::new(61_000, u16::MAX);
+
 /// A range of ports, in machine order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PortRange {
@@ -101,6 +105,13 @@ impl Ports {
         Some(Self { own, main, more: main, spare })
     }
 
+    /// Those of [`ENCRYPTED_PORTS`].
+    #[inline(always)]
+    pub const fn encrypted() -> Self {
+        let (main, spare) = ENCRYPTED_PORTS.split();
+        Self { own: 0, main, more: main, spare }
+    }
+
     /// The same ports for a connection that must not keep its own.
     #[inline(always)]
     #[must_use]
@@ -137,6 +148,7 @@ pub const fn is_privileged(protocol: u8, port: u16) -> bool {
 pub const fn has_port(config: &Config, port: u16) -> bool {
     PortRange::new(config.snat_port_min, config.snat_port_max).contains(port)
         || config.flags & flags::MORE_SNAT_PORTS != 0 && MORE_PORTS.contains(port)
+        || config.flags & flags::ENCRYPTED != 0 && ENCRYPTED_PORTS.contains(port)
 }
 
 /// Whether sockets or front ends of the node are likely to have a port (machine order) that SNAT uses.

@@ -17,8 +17,8 @@ use crate::packet::{Packed, Packet};
 use crate::reject::reject;
 use crate::skb::{self, DROP, NEXT};
 use crate::{
-    conntrack, direct_return, dnat, drops, forward, pool, record, reorder, shared_port, shares, snat, stack,
-    tunnel,
+    conntrack, direct_return, dnat, drops, encryption, forward, pool, record, reorder, shared_port, shares,
+    snat, stack, tunnel,
 };
 
 /// Ingress of an uplink.
@@ -33,6 +33,7 @@ fn skep_from_net(ctx: TcContext) -> i32 {
     if tunnel::is_bypassed(&ctx, config, DIR_RX) {
         return DROP;
     }
+    encryption::accept(&ctx, config);
     if ctx.skb.protocol() != V4::ETHERTYPE && pool::may_announce(config, uplink) {
         let verdict = pool::from_neighbor(&ctx);
         if verdict != NEXT {

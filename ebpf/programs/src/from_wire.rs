@@ -21,7 +21,7 @@ use crate::ipv6::V6;
 use crate::maps::{ENDPOINTS, config, uplink};
 use crate::packet::{End, Packet};
 use crate::route::Route;
-use crate::{dnat, ports, rewrite, skb, snat};
+use crate::{dnat, encrypted, ports, rewrite, skb, snat};
 
 /// Data about a frame besides its [`Packet`]. Both are in maps: the verifier does not track values in maps, so it
 /// checks a function that reads them once, and not for every state of its callers.
@@ -127,7 +127,9 @@ fn set_destination(ctx: &XdpContext, config: &Config, frame: &mut FrameContext, 
         }
     }
     // SAFETY: the value is not read.
-    u32::from(unsafe { ENDPOINTS.get(&packet.new_addr) }.is_none())
+    u32::from(
+        unsafe { ENDPOINTS.get(&packet.new_addr) }.is_none() && !encrypted::covers(config, &packet.new_addr),
+    )
 }
 
 /// Finds the route to [`Packet::new_addr`]. Returns 1 if it leads out of the same uplink and the network stack has

@@ -25,6 +25,8 @@ mod dnat;
 mod dnat_entries;
 mod drops;
 mod edge;
+mod encrypted;
+mod encryption;
 mod event;
 mod family;
 mod flows;

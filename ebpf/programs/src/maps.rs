@@ -212,6 +212,10 @@ pub(crate) static POD_RANGES: LpmTrie<Addr, u8> = LpmTrie::with_max_entries(limi
 #[map]
 pub(crate) static NO_SNAT: LpmTrie<Addr, u8> = LpmTrie::with_max_entries(limits::NO_SNAT, 0);
 
+/// Addresses of nodes that pods reach only through WireGuard, and this node's own. Only Node objects fill it. The values have no meaning.
+#[map]
+pub(crate) static ENCRYPTED_NODES: LpmTrie<Addr, u8> = LpmTrie::with_max_entries(limits::ENCRYPTED_NODES, 0);
+
 /// The addresses of load balancers that this node may answer for. Only administrators' pools fill it.
 #[map]
 pub(crate) static POOL_ADDRESSES: HashMap<Addr, PoolAddress> =

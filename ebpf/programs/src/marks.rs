@@ -13,6 +13,8 @@ pub(crate) enum Mark {
     ReceivedAgain = 0x5301,
     /// It is in the tunnel, and keeps the mark when it gets its outer headers.
     Encapsulated = 0x5302,
+    /// It has come through the tunnel, and [`crate::encryption::receive`] has passed it to an uplink.
+    Decrypted = 0x5303,
 }
 
 #[inline(always)]
@@ -41,7 +43,7 @@ impl Mark {
     /// Removes any mark, but not an index that a filter of the host has set.
     #[inline(always)]
     pub(crate) fn remove(ctx: &TcContext) {
-        if (Self::Translated as u32..=Self::Encapsulated as u32).contains(&index(ctx)) {
+        if (Self::Translated as u32..=Self::Decrypted as u32).contains(&index(ctx)) {
             set_index(ctx, 0);
         }
     }

@@ -9,14 +9,14 @@ use skep_abi::pod::endpoint_flags;
 use skep_abi::policy::{
     ANY_CLASS, Opener, Position, is_exempt, is_on_link, pod_flags, rule_set, verdict, verdict_prefix,
 };
-use skep_abi::{Addr, DropReason, Flow, FlowKey, LocalEndpoint, PodPolicies, proto};
+use skep_abi::{Addr, CtKind, DropReason, Flow, FlowKey, LocalEndpoint, PodPolicies, proto};
 
 use crate::family::Family;
 use crate::maps::{
     BLOCK_CLASSES, ENDPOINTS, NODE_ADDRS, PEER_CLASSES, POD_POLICIES, POLICY, VERDICTS, config, netns_cookie,
 };
 use crate::packet::{Packed, Packet, source_flags};
-use crate::{flows, skb, untracked};
+use crate::{flows, fragment, skb, untracked};
 
 /// Checks the source address of a packet from the pod of an interface, and sets [`Packet::source_flags`].
 #[inline(always)]
@@ -95,7 +95,23 @@ pub(crate) fn check<F: Family>(ctx: &TcContext, packet: &mut Packet, ifindex: u3
     }
     // Other machines can send packets from the node's address, too.
     let may_be_node = sender == Opener::Pod || received_on == 0;
-    check_connection(ctx, packet, ifindex, sender, u32::from(may_be_node))
+    let checked = check_connection(ctx, packet, ifindex, sender, u32::from(may_be_node));
+    if sender == Opener::Pod && packet.is_fragment() && !checked.failed() {
+        check_fragment(packet)
+    } else {
+        checked
+    }
+}
+
+/// Lets a pod send later fragments only after an allowed first one. A receiver that reads raw packets does not need that one.
+#[inline(never)]
+fn check_fragment(packet: &Packet) -> Packed {
+    if !packet.is_later_fragment() {
+        fragment::note(packet, CtKind::AllowedFragment);
+    } else if fragment::is_noted(packet, CtKind::AllowedFragment) == 0 {
+        return Packed::err(DropReason::Policy);
+    }
+    Packed::ok(0)
 }
 
 /// [`check`] for both IP versions.

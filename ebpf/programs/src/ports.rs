@@ -11,7 +11,7 @@ use skep_abi::{Config, CtKind, DropReason, proto};
 use crate::conntrack::{self, EEXIST};
 use crate::maps::CONNTRACK;
 use crate::packet::{Packed, Packet};
-use crate::{balance, local_socket, shares};
+use crate::{balance, encrypted, local_socket, shares};
 
 /// Whether SNAT may use a port (network byte order).
 #[inline(always)]
@@ -32,6 +32,9 @@ pub(crate) fn allocate(ctx: *mut c_void, config: &Config, packet: &mut Packet) -
     }
     // The verifier does not track values in maps, so it checks each attempt once.
     (packet.ports, packet.own_ports) = (ports, 0);
+    if packet.key.kind == CtKind::SnatReply as u8 && encrypted::covers(config, &packet.key.src) {
+        packet.ports = Ports::encrypted();
+    }
     // SAFETY: the helper has no precondition.
     let random = unsafe { bpf_get_prandom_u32() };
     for attempt in 0..ATTEMPTS + SPARE_ATTEMPTS {

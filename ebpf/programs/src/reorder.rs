@@ -1,4 +1,5 @@
-//! Lets the first fragment of a UDP datagram enter the node before the others, so that NAT knows their ports.
+//! Lets the first fragment of a UDP datagram enter the node before the others, so that NAT knows their ports. For a pod with
+//! network policies, which judge the first fragment, this holds for all protocols.
 //!
 //! A fragment that arrives earlier is copied to `HELD_FRAGMENTS` and dropped. Programs cannot make packets, only clone them: a
 //! fragment whose successor is held sends a clone of itself to the ingress of its interface. There the clone gets the bytes of the
@@ -15,7 +16,7 @@ use skep_abi::{CtKind, HeldFragment, proto};
 use crate::family::Family;
 use crate::maps::{HELD_FRAGMENTS, NEW_FRAGMENT};
 use crate::packet::Packet;
-use crate::{fragment, skb};
+use crate::{fragment, policy, skb};
 
 /// [`Position::zone`] of all uplinks.
 pub(crate) const UPLINKS: u32 = 0;
@@ -63,13 +64,14 @@ fn admit<F: Family>(ctx: &TcContext, packet: &mut Packet, zone: u32) -> u32 {
     0
 }
 
-/// Reads all headers anew. Returns 1 for a fragment of a UDP datagram to which NAT may apply.
+/// Reads all headers anew. Returns 1 for a fragment of a UDP datagram to which NAT may apply, or one from an isolated pod.
 #[inline(never)]
 fn parse<F: Family>(ctx: &TcContext, packet: &mut Packet) -> u32 {
     packet.reset(packet.l3);
     let is_parsed = F::read_addresses(ctx, packet) && skb::transport::<F>(ctx, packet);
-    let is_udp = packet.is_fragment() && packet.fragment_proto == proto::UDP;
-    u32::from(is_parsed && is_udp && F::is_unicast_host(&packet.tuple.dst))
+    let needs_order = packet.is_fragment()
+        && (packet.fragment_proto == proto::UDP || policy::is_isolated(None, skb::ifindex(ctx)));
+    u32::from(is_parsed && needs_order && F::is_unicast_host(&packet.tuple.dst))
 }
 
 /// The position at which a fragment begins.

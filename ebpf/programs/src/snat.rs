@@ -7,12 +7,13 @@ use aya_ebpf::EbpfContext as _;
 use aya_ebpf::programs::TcContext;
 use skep_abi::conntrack::{Sender, state};
 use skep_abi::packet::Tuple;
+use skep_abi::snat::ENCRYPTED_PORTS;
 use skep_abi::{Addr, Config, CtEntry, CtKey, CtKind, DropReason, Owner};
 
 use crate::family::Family;
 use crate::maps::CONNTRACK;
 use crate::packet::{End, Packed, Packet};
-use crate::{balance, conntrack, fragment, icmp_error, ports, rewrite, shares, skb, stack};
+use crate::{balance, conntrack, encrypted, fragment, icmp_error, ports, rewrite, shares, skb, stack};
 
 /// Returns 1 if a pod's packet keeps its source because of its destination, else 0. Connections that have SNAT keep it, and so do
 /// those to nodes, whose replies to a pod may take the tunnel.
@@ -40,11 +41,13 @@ pub(crate) fn port(
     packet: &mut Packet,
     now: u32,
 ) -> Result<u16, DropReason> {
-    let port = match existing_port(packet, now) {
-        0 => allocate_port(ctx, config, packet, now).unpack()?,
-        port => port,
-    };
-    Ok(port as u16)
+    let port = existing_port(packet, now) as u16;
+    // A connection from before the encryption must not continue in plain text.
+    let is_plain = || !ENCRYPTED_PORTS.contains(u16::from_be(port));
+    if port == 0 || encrypted::covers(config, &packet.tuple.dst) && is_plain() {
+        return Ok(allocate_port(ctx, config, packet, now).unpack()? as u16);
+    }
+    Ok(port)
 }
 
 /// The port of a connection with SNAT; 0 for a new connection.

@@ -17,8 +17,8 @@ use crate::marks::Mark;
 use crate::packet::{End, Packet};
 use crate::skb::{self, DROP, NEXT};
 use crate::{
-    balance, conntrack, direct_return, dnat, drops, forward, fragment, own_flows, pool, record, rewrite,
-    shared_port, snat, stack, tunnel,
+    balance, conntrack, direct_return, dnat, drops, encrypted, encryption, forward, fragment, own_flows,
+    pool, record, rewrite, shared_port, snat, stack, tunnel,
 };
 
 /// Egress of an uplink.
@@ -62,6 +62,7 @@ fn to_net<F: Family>(ctx: &TcContext, config: &Config, uplink: &Uplink) -> i32 {
         Ok(())
     };
     match verdict {
+        Ok(()) if encrypted::is_on(config) => encryption::send::<F>(ctx, config, packet),
         Ok(()) => NEXT,
         Err(reason) => drops::packet(ctx, skb::ifindex(ctx), DIR_TX, reason),
     }
@@ -83,7 +84,7 @@ fn nat<F: Family>(
             return Ok(());
         }
         // Nothing is stored for the first fragment: it may arrive later or take another route. SNAT applies without it.
-        packet.new_addr = F::snat_addr(uplink);
+        set_source::<F>(config, uplink, packet)?;
         return rewrite::address::<F>(ctx, packet, End::Source).map_err(|_| DropReason::Malformed);
     }
     if !packet.has_ports() {
@@ -122,7 +123,19 @@ fn nat<F: Family>(
             return Ok(());
         }
     }
-    snat::snat::<F>(ctx, config, packet, F::snat_addr(uplink))
+    set_source::<F>(config, uplink, packet)?;
+    snat::snat::<F>(ctx, config, packet, packet.new_addr)
+}
+
+/// Sets [`Packet::new_addr`] to the address for SNAT.
+#[inline(always)]
+fn set_source<F: Family>(config: &Config, uplink: &Uplink, packet: &mut Packet) -> Result<(), DropReason> {
+    if !encrypted::covers(config, &packet.tuple.dst) {
+        packet.new_addr = F::snat_addr(uplink);
+    } else if encryption::set_source::<F>(config, packet) == 0 {
+        return Err(DropReason::Unencrypted);
+    }
+    Ok(())
 }
 
 /// A packet to a Service's address without DNAT must not leave: no network has a route for it.

@@ -5,6 +5,7 @@
 //! where they arrive with a pod's address, and at the pod's interface if SNAT would make them look like a node's.
 //!
 //! With [`flags::ENCRYPTED`] the tunnel is a WireGuard interface to all nodes. It has no Ethernet header, and checks the senders itself.
+//! It also carries the connections of pods to nodes ([`crate::encryption`]).
 
 use aya_ebpf::helpers::bpf_skb_get_tunnel_key;
 use aya_ebpf::macros::classifier;
@@ -21,7 +22,7 @@ use crate::maps::{TUNNEL, config};
 use crate::marks::Mark;
 use crate::packet::Packet;
 use crate::skb::{self, DROP, NEXT};
-use crate::{balance, dnat, drops, forward, record, reorder, rewrite, snat, stack};
+use crate::{balance, dnat, drops, encrypted, encryption, forward, record, reorder, rewrite, snat, stack};
 
 /// Egress of the tunnel.
 #[classifier]
@@ -45,7 +46,7 @@ fn skep_to_tunnel(ctx: TcContext) -> i32 {
 fn skep_from_tunnel(ctx: TcContext) -> i32 {
     record!(&ctx, "from_tunnel: {} bytes", skb::len(&ctx));
     let Some(config) = config() else { return NEXT };
-    let checks_senders = config.tunnel_port() != 0 && !is_encrypted(config);
+    let checks_senders = config.tunnel_port() != 0 && !encrypted::is_on(config);
     if checks_senders && !has_valid_sender(&ctx, config) && !is_held_fragment(&ctx) {
         return drops::unread(&ctx, skb::ifindex(&ctx), DIR_RX, DropReason::TunnelSender);
     }
@@ -57,21 +58,16 @@ fn skep_from_tunnel(ctx: TcContext) -> i32 {
     verdict(&ctx, DIR_RX, result)
 }
 
-#[inline(always)]
-fn is_encrypted(config: &Config) -> bool {
-    config.flags & flags::ENCRYPTED != 0
-}
-
 /// Bytes before the IP header in the tunnel.
 #[inline(always)]
 fn l2_len(config: &Config) -> u32 {
-    if is_encrypted(config) { 0 } else { ETH_LEN }
+    if encrypted::is_on(config) { 0 } else { ETH_LEN }
 }
 
 /// Whether a packet on an uplink belongs into the encrypted tunnel. It is counted as dropped.
 #[inline(always)]
 pub(crate) fn is_bypassed(ctx: &TcContext, config: &Config, direction: u8) -> bool {
-    is_encrypted(config) && drop_bypassing(ctx, config, direction) == DROP
+    encrypted::is_on(config) && drop_bypassing(ctx, config, direction) == DROP
 }
 
 #[inline(never)]
@@ -171,6 +167,10 @@ fn to_tunnel<F: Family>(ctx: &TcContext, config: &Config) -> Result<(), DropReas
     if from_pod || !F::has_tunnel(config) || !skb::transport::<F>(ctx, packet) {
         return Ok(());
     }
+    if encrypted::is_on(config) && !F::is_pod(config, &packet.tuple.dst) {
+        clamp_mss::<F>(ctx, packet);
+        return Ok(());
+    }
     if !packet.has_ports() && dnat::from_backend_without_ports::<F>(ctx, packet).unpack()? != 0 {
         return Ok(());
     }
@@ -211,6 +211,9 @@ fn lower_mss(ctx: &TcContext, packet: &Packet, ip_header: u32) -> u32 {
 #[inline(always)]
 fn from_tunnel<F: Family>(ctx: &TcContext, config: &Config) -> Result<i32, DropReason> {
     let Some(packet) = skb::network::<F>(ctx, l2_len(config)) else { return Ok(NEXT) };
+    if encrypted::is_on(config) && !F::is_pod(config, &packet.tuple.src) {
+        return Ok(encryption::receive(ctx, packet));
+    }
     if reorder::holds::<F>(ctx, packet, skb::ifindex(ctx)) {
         return Ok(DROP);
     }

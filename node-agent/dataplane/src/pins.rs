@@ -50,6 +50,7 @@ pub(crate) const MAPS: &[&str] = &[
     "NODES",
     "POD_RANGES",
     "NO_SNAT",
+    "ENCRYPTED_NODES",
     "POOL_ADDRESSES",
     "SIGHTINGS",
     "REMOTES",

@@ -1,6 +1,7 @@
-//! Pod CIDRs that were added to the running cluster, and networks that pods reach without SNAT.
+//! Pod CIDRs that were added to the running cluster, and the destinations that pods reach without SNAT or with encryption.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use aya::maps::lpm_trie::{Key, LpmTrie};
 use aya::maps::{Map, MapData};
@@ -22,6 +23,13 @@ pub(crate) fn sync(pins: &Pins, maps: &mut Maps, added: &[Network]) -> Result<()
 /// See [`crate::Dataplane::sync_no_snat`].
 pub(crate) fn sync_no_snat(pins: &Pins, networks: &[Network]) -> Result<()> {
     replace("NO_SNAT", open!(pins, "NO_SNAT", LpmTrie), networks)
+}
+
+/// See [`crate::Dataplane::sync_encrypted_nodes`].
+pub(crate) fn sync_encrypted_nodes(pins: &Pins, addresses: &BTreeSet<IpAddr>) -> Result<()> {
+    let host = |&addr: &IpAddr| Network { addr, prefix: if addr.is_ipv4() { 32 } else { 128 } };
+    let hosts: Vec<Network> = addresses.iter().map(host).collect();
+    replace("ENCRYPTED_NODES", open!(pins, "ENCRYPTED_NODES", LpmTrie), &hosts)
 }
 
 fn replace(

@@ -20,7 +20,7 @@ use skep_dataplane::{Config, Dataplane, Error, Uplinks};
 const OLDER: u32 = skep_abi::LAYOUT - 1;
 
 /// The maps that the made-up layout before this one lacks.
-const LATER_MAPS: [&str; 26] = [
+const LATER_MAPS: [&str; 27] = [
     "SUBSTITUTES",
     "HELD_FRAGMENTS",
     "LOCAL_BACKENDS",
@@ -38,6 +38,7 @@ const LATER_MAPS: [&str; 26] = [
     "NODES",
     "POD_RANGES",
     "NO_SNAT",
+    "ENCRYPTED_NODES",
     "POOL_ADDRESSES",
     "SIGHTINGS",
     "REMOTES",

@@ -7,6 +7,7 @@ mod connections;
 mod direct_return;
 mod drain;
 mod edges;
+mod encryption;
 mod events;
 mod exclusion;
 mod exposed;

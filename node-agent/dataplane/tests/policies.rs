@@ -355,6 +355,22 @@ fn errors_and_later_fragments_pass() {
 }
 
 #[test]
+fn later_fragments_leave_a_pod_only_after_an_allowed_first_one() {
+    both(|sandbox, p| {
+        let node = Node::new(sandbox);
+        let rules = [ports(FRIEND, UDP, 53..=53)];
+        let policies = Policies::of(&node.dataplane).class(p.outside, FRIEND).pod(node.a, None, Some(&rules));
+        enforce(&node.dataplane, &policies);
+        assert!(!sent(sandbox, node.a, &Packet::fragment(Ip { frag: 3, ..Ip::new(p.pod_a, p.outside) }, 6)));
+        for (id, port, is_allowed) in [(7, 53, true), (8, 54, false)] {
+            let part = |frag| Ip { frag, id, ..Ip::new(p.pod_a, p.outside) };
+            assert_eq!(sent(sandbox, node.a, &Packet::udp(part(0x2000), CLIENT, port, false)), is_allowed);
+            assert_eq!(sent(sandbox, node.a, &Packet::fragment(part(3), UDP)), is_allowed);
+        }
+    });
+}
+
+#[test]
 fn sctp_associations_are_checked_like_tcp_connections() {
     both(|sandbox, p| {
         let node = Node::new(sandbox);

@@ -172,9 +172,12 @@ pub(crate) async fn follow(
                         "restored routes to pods that were removed or changed"
                     );
                 }
-                let mut of_keys = Vec::new();
+                let synced = dataplane.sync_encrypted_nodes(done.plan.encrypted_addresses).await;
+                let mut of_keys = Vec::from_iter(synced.err().map(|error| {
+                    format!("connections of pods to other nodes may not be encrypted: {error}")
+                }));
                 if settings.is_encrypted == done.encryption.is_some() {
-                    of_keys = publish(done.encryption.as_ref(), &mut publisher, &status).await;
+                    of_keys.extend(publish(done.encryption.as_ref(), &mut publisher, &status).await);
                 }
                 let pause = if done.errors.is_empty() && !publisher.is_behind() { PERIOD } else { RETRY };
                 let unreachable = done.plan.unreachable.iter();

@@ -261,7 +261,8 @@ impl Tracer {
         // A pod of this node would have been found above.
         report.server_node = server_node.filter(|name| !is_pod || name != node);
         let is_encrypted = self.flags.encrypts_pods();
-        let way = Reachability { node, to, route, tunnel, is_encrypted, peer, is_pod };
+        let is_from_pod = interface.is_some();
+        let way = Reachability { node, to, route, tunnel, is_encrypted, peer, is_pod, is_from_pod };
         report.steps.push(with_exclusion(route::explain(&way, &self.status.problems())));
         Ok(())
     }

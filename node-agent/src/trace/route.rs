@@ -6,6 +6,7 @@ use netlink_packet_route::route::{RouteAttribute, RouteType};
 use rtnetlink::RouteMessageBuilder;
 use serde_json::Value;
 use skep_observe::{Problem, TraceOutcome, TraceStep, UnreachablePeer};
+use skep_wireguard::key;
 use std::net::IpAddr;
 
 const STAGE: &str = "route";
@@ -57,6 +58,8 @@ pub(super) struct PeerNode {
     pub(super) name: String,
     /// Why it is not Ready; `None` if it is.
     pub(super) trouble: Option<String>,
+    /// See [`key::encrypts_only_pods`].
+    pub(super) encrypts_only_pods: bool,
 }
 
 impl PeerNode {
@@ -82,7 +85,8 @@ impl PeerNode {
             Some(ready) => Some(ready["message"].as_str().unwrap_or("no reason is given").to_owned()),
             None => Some("it has not reported its state yet".to_owned()),
         };
-        Some(Self { name: node["metadata"]["name"].as_str().unwrap_or_default().to_owned(), trouble })
+        let name = node["metadata"]["name"].as_str().unwrap_or_default().to_owned();
+        Some(Self { name, trouble, encrypts_only_pods: key::encrypts_only_pods(node) })
     }
 }
 
@@ -101,6 +105,8 @@ pub(super) struct Reachability<'a> {
     pub(super) peer: Option<PeerNode>,
     /// Whether the address is in the cluster's pod CIDR, and this program connects its pods.
     pub(super) is_pod: bool,
+    /// Whether the client has a pod's address.
+    pub(super) is_from_pod: bool,
 }
 
 /// The step. `problems` are those that the agent of this node reports.
@@ -144,7 +150,11 @@ pub(super) fn explain(way: &Reachability<'_>, problems: &[Problem]) -> TraceStep
                 format!("{node} drops packets to {to} on node {name}, since their route is not encrypted");
             return TraceStep::fail(STAGE, finding, status());
         }
-        Route::Interface(_) if way.is_encrypted => "directly, not encrypted: the address is no pod's",
+        Route::Interface(_) if way.is_encrypted && peer.encrypts_only_pods => {
+            "directly, not encrypted until that node is upgraded"
+        }
+        Route::Interface(_) if way.is_encrypted && way.is_from_pod => "encrypted, through WireGuard",
+        Route::Interface(_) if way.is_encrypted => "directly, not encrypted: both ends have a node's address",
         Route::Interface(_) => "directly",
         Route::Missing(why) => {
             return TraceStep::fail(
@@ -223,6 +233,7 @@ mod tests {
             route,
             tunnel: 9,
             is_encrypted: false,
+            is_from_pod: false,
             peer,
             is_pod: true,
         }
@@ -232,7 +243,11 @@ mod tests {
     fn addresses_belong_to_the_node_with_their_range() {
         let find = |ip: &str| PeerNode::with_address(&node("True"), ip.parse().unwrap());
         for ip in ["10.244.2.5", "fd00:2::5", "192.0.2.2"] {
-            assert_eq!(find(ip), Some(PeerNode { name: "node-2".into(), trouble: None }), "{ip}");
+            assert_eq!(
+                find(ip),
+                Some(PeerNode { name: "node-2".into(), trouble: None, encrypts_only_pods: false }),
+                "{ip}"
+            );
         }
         assert_eq!(find("10.244.3.5"), None);
         let silent = PeerNode::with_address(&node("Unknown"), IpAddr::from([192, 0, 2, 2])).unwrap();
@@ -242,7 +257,11 @@ mod tests {
     #[test]
     fn way_to_another_node_is_explained() {
         let peer = |trouble: Option<&str>| {
-            Some(PeerNode { name: "node-2".into(), trouble: trouble.map(str::to_owned) })
+            Some(PeerNode {
+                name: "node-2".into(),
+                trouble: trouble.map(str::to_owned),
+                encrypts_only_pods: false,
+            })
         };
         let step = explain(&way(Route::Interface(2), peer(None)), &[]);
         assert_eq!(
@@ -256,6 +275,12 @@ mod tests {
         };
         assert!(encrypted(9, true).finding.ends_with("encrypted, through WireGuard"));
         assert!(encrypted(2, false).finding.contains("not encrypted"));
+        for encrypts_only_pods in [false, true] {
+            let peer = peer(None).map(|peer| PeerNode { encrypts_only_pods, ..peer });
+            let to_node = Reachability { is_pod: false, ..way(Route::Interface(2), peer) };
+            let step = explain(&Reachability { is_encrypted: true, is_from_pod: true, ..to_node }, &[]);
+            assert_eq!(step.finding.contains("not encrypted"), encrypts_only_pods, "{step:?}");
+        }
         assert_eq!(encrypted(2, true).outcome, TraceOutcome::Fail);
         assert_eq!(
             explain(&way(Route::Interface(2), peer(Some("dead"))), &[]).outcome,
@@ -301,7 +326,7 @@ mod tests {
                 "pods on node-1 cannot reach pods on {node}: the network drops them; allow them"
             ),
         };
-        let peer = Some(PeerNode { name: "node-2".into(), trouble: None });
+        let peer = Some(PeerNode { name: "node-2".into(), trouble: None, encrypts_only_pods: false });
         let way = way(Route::Interface(2), peer);
         let step = explain(&way, &[problem("node-20"), problem("node-2")]);
         assert_eq!(step.finding, "pods on node-1 cannot reach pods on node-2");

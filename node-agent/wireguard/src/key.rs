@@ -9,6 +9,10 @@ use serde_json::{Value, json};
 pub const PUBLIC: &str = "network.skep.dev/wireguard-key";
 /// The annotation with the time at which the key was published.
 pub const CREATED: &str = "network.skep.dev/wireguard-key-created";
+/// The annotation by which a node says that it encrypts connections of pods to its own addresses, too.
+pub const SCOPE: &str = "network.skep.dev/wireguard-scope";
+/// Its value.
+const NODES: &str = "nodes";
 /// The annotation, of any value, by which an administrator asks for a new key. The agent removes it.
 pub const REQUEST: &str = "network.skep.dev/wireguard-rotate";
 
@@ -51,6 +55,11 @@ pub fn is_requested(node: &Value) -> bool {
     annotation(node, REQUEST).is_some()
 }
 
+/// Whether a node has a key, but would answer in plain text on its own addresses, as version 0.4.0 does.
+pub fn encrypts_only_pods(node: &Value) -> bool {
+    Key::of(node).is_some() && annotation(node, SCOPE) != Some(NODES)
+}
+
 /// What a node has to do about its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
@@ -73,7 +82,7 @@ pub fn step(
     is_any_node_down: impl FnOnce() -> bool,
 ) -> Option<Step> {
     let Some(own) = own else { return annotation(node, PUBLIC).map(|_| Step::Withdraw) };
-    if Key::of(node) != Some(own) {
+    if Key::of(node) != Some(own) || encrypts_only_pods(node) {
         return Some(Step::Publish(own));
     }
     // A time in the future is that of a wrong clock.
@@ -85,7 +94,7 @@ pub fn step(
 /// The merge patch of a Node object that publishes a new key, or removes the present one.
 pub fn patch(key: Option<Key>, now: Timestamp) -> Value {
     let (public, created) = key.map(|key| (key.to_string(), format!("{now:.0}"))).unzip();
-    json!({"metadata": {"annotations": {PUBLIC: public, CREATED: created, REQUEST: null}}})
+    json!({"metadata": {"annotations": {PUBLIC: public, CREATED: created, SCOPE: key.map(|_| NODES), REQUEST: null}}})
 }
 
 #[cfg(test)]
@@ -101,12 +110,15 @@ mod tests {
     #[test]
     fn node_object_follows_the_key_of_the_kernel() {
         let (empty, published) = (json!({}), patch(Some(OWN), day(0)));
+        let mut upgraded = published.clone();
+        upgraded["metadata"]["annotations"][SCOPE] = Value::Null;
         let next = |node, own| step(node, own, day(1), || false);
         assert_eq!(next(&empty, None), None);
         assert_eq!(next(&empty, Some(OWN)), Some(Step::Publish(OWN)));
         assert_eq!(next(&published, Some(OWN)), None);
         assert_eq!(next(&published, Some(Key([8; 32]))), Some(Step::Publish(Key([8; 32]))));
         assert_eq!(next(&published, None), Some(Step::Withdraw));
+        assert_eq!(next(&upgraded, Some(OWN)), Some(Step::Publish(OWN)));
         assert_eq!(next(&patch(None, day(0)), None), None);
     }
 

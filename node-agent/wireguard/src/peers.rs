@@ -17,7 +17,7 @@ pub struct Node {
     pub address: Ipv4Addr,
     /// The key that it has published.
     pub key: Option<Key>,
-    /// Its pod CIDRs, which overlap with those of no other node.
+    /// Its pod CIDRs and its own addresses, which overlap with those of no other node.
     pub ranges: Vec<IpNet>,
 }
 

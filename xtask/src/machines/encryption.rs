@@ -18,7 +18,12 @@ use crate::run::captured;
 const ANSWER: &str = "answer-in-plain-text";
 /// The node port of that pod's Service, on the first machine.
 const NODE_PORTS: [&str; 2] = ["192.0.2.11:30080", "[2001:db8::11]:30080"];
+/// The addresses of the second machine.
+const SECOND: [&str; 2] = ["192.0.2.12", "[2001:db8::12]"];
 
+const HOST_SERVER: Check = check("host_server", "a server in the network of the machine", 30);
+const HOST_REQUESTS: Check =
+    check("host_requests", "the pod reaches the other machine and its node port", 120);
 const DUAL_STACK: Check = check("dual_stack", "an IPv6 address", 60);
 const INIT: Check = check("init", "skep init", 360);
 const JOIN: Check = check("join", "skep join", 360);
@@ -62,6 +67,7 @@ fn install(first: &mut Machine, second: &mut Machine) -> Result<String> {
     run(second, &JOIN, &join_arguments(&output)?)?;
     let targets = last_line(&run(first, &PODS, &[ANSWER])?);
     run(second, &SINK, &[])?;
+    run(second, &HOST_SERVER, &[ANSWER])?;
     Ok(targets)
 }
 
@@ -117,6 +123,10 @@ impl Nodes<'_> {
         }
         self.second.begin_capture()?;
         run(self.first, &REQUESTS, &self.targets)?;
+        let ports = SECOND.iter().flat_map(|address| [8080, 30080].map(|port| format!("{address}:{port}")));
+        let ports: Vec<String> = ports.collect();
+        run(self.first, &HOST_REQUESTS, &ports.iter().map(String::as_str).collect::<Vec<_>>())?;
+        markers.extend(ports.iter().map(|port| format!("/?pod-to-{port}")));
         for port in NODE_PORTS {
             let marker = format!("/?outside-to-{port}");
             captured(self.network.command(self.demo).args(["get", port, &marker, "--timeout-ms", "60000"]))?;

@@ -123,6 +123,7 @@ pub(super) const ROWS: &[Row] = &[
     own("gateway.skep.dev/host-owners"),
     own("network.skep.dev/wireguard-key"),
     own("network.skep.dev/wireguard-key-created"),
+    own("network.skep.dev/wireguard-scope"),
     own("skep.dev/awaits-owners"),
     own("skep.dev/former-token"),
     own("skep.dev/keep-deleted-for"),

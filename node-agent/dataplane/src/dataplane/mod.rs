@@ -336,6 +336,15 @@ impl Dataplane {
         kernel_config::set_flag(&mut self.inner.lock().maps, flags::ENCRYPTED, is_required)
     }
 
+    /// Sets the addresses of nodes that pods reach only through WireGuard while encryption is required. They must include this node's own.
+    /// The setting is kept over restarts.
+    ///
+    /// # Errors
+    /// When the map cannot be changed.
+    pub fn sync_encrypted_nodes(&self, addresses: &BTreeSet<IpAddr>) -> Result<()> {
+        pod_ranges::sync_encrypted_nodes(&self.pins, addresses)
+    }
+
     /// Whether there is a VXLAN interface to nodes on other networks.
     ///
     /// # Errors

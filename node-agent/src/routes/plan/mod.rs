@@ -62,6 +62,8 @@ pub(crate) struct NodeView {
     port: Option<u16>,
     /// Its WireGuard key, if it encrypts pod traffic.
     key: Option<Key>,
+    /// See [`key::encrypts_only_pods`].
+    encrypts_only_pods: bool,
     /// Not planned with, but a change makes the node act at once.
     is_rotation_requested: bool,
 }
@@ -87,6 +89,7 @@ impl NodeView {
             pods,
             port: port.and_then(|port| port.try_into().ok()),
             key: Key::of(object),
+            encrypts_only_pods: key::encrypts_only_pods(object),
             is_rotation_requested: key::is_requested(object),
         }
     }
@@ -167,6 +170,8 @@ pub(crate) struct RoutePlan {
     pub(crate) pods: PodRanges,
     /// The nodes that are reached through WireGuard.
     pub(crate) encrypted: Vec<skep_wireguard::Node>,
+    /// Their addresses that pods reach only that way, and this node's own.
+    pub(crate) encrypted_addresses: BTreeSet<IpAddr>,
 }
 
 /// How packets get to the pods of a node.
@@ -230,6 +235,26 @@ impl RoutePlan {
         }
     }
 
+    /// Gives the addresses of nodes to their WireGuard peers. One that several nodes list belongs to the first of them.
+    fn add_addresses(&mut self, own: &str, nodes: &[&NodeView], cluster: &[IpNet]) {
+        let mut peers: BTreeMap<&str, _> =
+            self.encrypted.iter_mut().map(|peer| (peer.name.as_str(), &mut peer.ranges)).collect();
+        let mut taken = BTreeSet::new();
+        for node in nodes {
+            let mut ranges = peers.remove(node.name.as_str());
+            if ranges.is_none() && node.name != own {
+                continue;
+            }
+            let is_usable = |ip: &&IpAddr| !cluster.iter().any(|all| all.contains(*ip));
+            for &ip in node.ips.iter().filter(is_usable).take(MAX_ADDRESSES).filter(|ip| taken.insert(**ip)) {
+                if let Some(ranges) = &mut ranges {
+                    ranges.push(ip.into());
+                }
+                self.encrypted_addresses.extend((!node.encrypts_only_pods).then_some(ip));
+            }
+        }
+    }
+
     /// The nodes that are reached through the VXLAN tunnel.
     pub(crate) fn tunnelled(&self) -> BTreeSet<Ipv4Addr> {
         let node = |hop: &NextHop| if let NextHop::Tunnel { node, .. } = hop { Some(*node) } else { None };
@@ -257,6 +282,9 @@ fn overlaps(taken: &BTreeSet<IpNet>, net: &IpNet) -> bool {
     let (before, after) = (taken.range(..=*net).next_back(), taken.range(*net..).next());
     before.is_some_and(|taken| taken.contains(net)) || after.is_some_and(|taken| net.contains(taken))
 }
+
+/// How many addresses of one node are encrypted, so that no Node object can fill the map.
+const MAX_ADDRESSES: usize = 48;
 
 /// Why a node's pods get no route when the agent does not know their range.
 const OUTSIDE: &str = "its pod CIDR is outside of --cluster-cidr (clusterCIDR of the chart): set that to a range that contains all pod CIDRs, or list further ones in the key added-cluster-cidrs of the ConfigMap kube-system/skep-config";
@@ -287,7 +315,7 @@ pub(crate) fn plan(own: &str, nodes: &[NodeView], locals: &[LocalAddress], setti
         (node.name != own, node.created.is_none(), node.created.as_deref(), node.name.as_str())
     });
     let (mut taken, mut uses_host_routes) = (BTreeSet::new(), false);
-    for node in sorted {
+    for &node in &sorted {
         for &net in &node.pods {
             if !cluster.iter().any(|all| all.contains(&net)) {
                 // Pods can do without IPv6, and so can the agent.
@@ -315,6 +343,9 @@ pub(crate) fn plan(own: &str, nodes: &[NodeView], locals: &[LocalAddress], setti
                 Err(why) => drop(out.unreachable.insert(node.name.clone(), why)),
             }
         }
+    }
+    if settings.is_encrypted {
+        out.add_addresses(own, &sorted, cluster);
     }
     for &all in cluster {
         // If nodes have addresses in the range, this route would disconnect them.

@@ -345,13 +345,31 @@ fn encrypting_node_has_no_plain_route_even_to_a_node_without_key() {
             assert_eq!(found.routes[&net(range)], NextHop::Encrypted, "{range}");
         }
         assert_eq!(found.routes[&net("10.244.0.0/16")], NextHop::Unassigned);
-        assert_eq!(found.encrypted[0].ranges, [net("10.244.2.0/24"), net("fd00:2::/64")]);
+        assert_eq!(found.encrypted[0].ranges, ["10.244.2.0/24", "fd00:2::/64", "10.0.0.2/32"].map(net));
         assert_eq!(
             found.peers.iter().map(|peer| (&*peer.name, peer.path)).collect::<Vec<_>>(),
             [("b", Path::Wireguard)]
         );
         assert_eq!(found.unreachable, BTreeMap::from([("c".to_owned(), NO_KEY)]));
         assert_eq!(found.path_mtu(&here(), 1500, &settings), 1420);
+    }
+}
+
+#[test]
+fn addresses_of_nodes_are_encrypted_unless_their_version_cannot_answer() {
+    let settings = Settings { is_encrypted: true, ..settings(&["10.244.0.0/16", "fd00::/16"]) };
+    let [a, b, mut c] = mixed().map(|node| NodeView { ips: node.ips[1..2].to_vec(), ..node });
+    // The addresses of two other nodes, and that of a pod.
+    c.ips.extend(["10.0.0.1", "10.0.0.2", "10.244.2.9"].map(|ip| ip.parse::<IpAddr>().unwrap()));
+    for (encrypts_only_pods, expected) in [(false, "10.0.0.1 10.0.0.2 10.8.0.3"), (true, "10.0.0.1 10.8.0.3")]
+    {
+        let nodes = [a.clone(), NodeView { encrypts_only_pods, ..b.clone() }, c.clone()];
+        let found = plan("a", &nodes, &here(), &settings);
+        assert_eq!(
+            Vec::from_iter(found.encrypted_addresses.iter().map(IpAddr::to_string)).join(" "),
+            expected
+        );
+        assert_eq!(found.encrypted[1].ranges, ["10.244.3.0/24", "10.8.0.3/32"].map(net));
     }
 }
 
