@@ -155,6 +155,11 @@ impl Identity {
         authn.with_settings(&settings, compiler()).context("invalid authentication configuration")
     }
 
+    /// Fails if the server would refuse the file with tokens.
+    pub(crate) fn check_token_file(&self) -> anyhow::Result<()> {
+        self.token_auth_file.as_deref().map_or(Ok(()), authn::check_token_file).map_err(anyhow::Error::msg)
+    }
+
     /// CA certificates of front proxies in PEM; empty without them. The TLS configuration must name them to clients.
     pub(crate) fn front_proxy_ca(&self) -> anyhow::Result<String> {
         let file = self.requestheader_client_ca_file.as_deref();

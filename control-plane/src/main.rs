@@ -75,7 +75,7 @@ fn run(cli: Cli) -> anyhow::Result<()> {
         return command.run(flags::check_setting);
     }
     if let Some(url) = cli.check_upgrade {
-        return commands::check_upgrade(&url, cli.serve.encryption.settings(&cli.serve.data_dir));
+        return commands::check_upgrade(&url, &cli.serve);
     }
     init_logging(cli.serve.verbose);
     private::restrict_data_dir(&cli.serve.data_dir);

@@ -13,6 +13,8 @@ const NAMED: usize = 10;
 struct Objects {
     first: Vec<String>,
     count: usize,
+    /// The sum of the hashes of their names, except those of pods, which come and go.
+    hashes: u32,
 }
 
 /// What an import has found.
@@ -44,22 +46,28 @@ fn add(findings: &mut BTreeMap<String, Objects>, text: &str, object: &str) {
         return;
     }
     objects.count += 1;
+    if !object.starts_with("Pod ") {
+        objects.hashes = objects.hashes.wrapping_add(hash(object));
+    }
     if objects.first.len() < NAMED {
         objects.first.push(object.to_owned());
     }
 }
 
-/// The name by which a problem is accepted: a part of the FNV-1a hash of its text.
-fn code(text: &str) -> String {
-    let hash =
-        text.bytes().fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
-    format!("{:06x}", hash >> 8)
+/// FNV-1a.
+fn hash(text: &str) -> u32 {
+    text.bytes().fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193))
+}
+
+/// The name by which a problem is accepted. It changes if the problem affects other objects.
+fn code(text: &str, objects: &Objects) -> String {
+    format!("{:06x}", hash(&format!("{} {text}", objects.hashes)) >> 8)
 }
 
 impl Report {
     /// Whether anything would not work on Skep, and was not accepted.
     pub fn has_problems(&self) -> bool {
-        self.problems.keys().any(|text| !self.accepted.contains(&code(text)))
+        self.problems.iter().any(|(text, objects)| !self.accepted.contains(&code(text, objects)))
     }
 
     /// Something that would not work, with its remedy.
@@ -106,8 +114,8 @@ impl fmt::Display for Report {
             if !findings.is_empty() {
                 writeln!(out, "\n{title}")?;
             }
-            for (text, Objects { first, count }) in findings {
-                let code = code(text);
+            for (text, objects @ Objects { first, count, .. }) in findings {
+                let code = code(text, objects);
                 match (title, self.accepted.contains(&code)) {
                     ("CHANGES", _) => item(out, "-", text),
                     (_, true) => item(out, "-", &format!("[{code}, accepted] {text}")),
@@ -120,5 +128,20 @@ impl fmt::Display for Report {
             }
         }
         if self.problems.is_empty() { writeln!(out, "\nNo problem was found.") } else { Ok(()) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_acceptance_covers_only_the_objects_that_were_listed() {
+        let mut report = Report::default();
+        report.problem("nothing enforces it", "CiliumNetworkPolicy a/one");
+        report.accepted = report.problems.iter().map(|(text, objects)| code(text, objects)).collect();
+        assert!(!report.has_problems());
+        report.problem("nothing enforces it", "CiliumNetworkPolicy a/two");
+        assert!(report.has_problems());
     }
 }

@@ -11,9 +11,9 @@ pub(crate) use record::Record;
 
 use crate::flags::Serve;
 use crate::stored_settings::{self, Start, members};
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use files::{Flags, Group};
-use record::{Own, digest, digests};
+use record::{Groups, Own, digest, digests};
 use skep_auth::reload::is_in_force;
 use skep_object::Status;
 use skep_settings::shared::{AUDIT_DESTINATION, AUDIT_POLICY, LIVE, group_of};
@@ -43,6 +43,29 @@ pub(crate) async fn unset(store: &Store, names: &[&str]) -> Result<(), Status> {
     changed.await.map(drop)
 }
 
+/// A server's own flags by their groups, and these with the contents of their files.
+fn given(flags: &Serve) -> Result<(BTreeMap<&'static str, Flags>, Groups)> {
+    let mut given = BTreeMap::<&str, Flags>::new();
+    for (flag, values) in &flags.given {
+        if let Some(name) = group_of(flag) {
+            given.entry(name).or_default().insert(flag.clone(), values.clone());
+        }
+    }
+    let groups = given.iter().map(|(name, flags)| Ok(((*name).to_owned(), files::read(flags)?)));
+    let groups = groups.collect::<Result<_>>()?;
+    Ok((given, groups))
+}
+
+/// Fails if an upgraded server would use the cluster's files in place of its own. `stored` are the keys of a snapshot.
+pub(crate) fn check_upgrade(flags: &Serve, stored: &[KeyValue]) -> Result<()> {
+    let record = Record::decode(stored.iter().find(|stored| stored.key == KEY))?;
+    let Some(names) = record.overridden(&given(flags)?.1) else { return Ok(()) };
+    bail!(
+        "this server's {names} differs from that of an upgraded server, and would no longer have an effect: give that server this one's \
+         and restart it, or remove the setting here"
+    )
+}
+
 /// A file that may change while the server runs.
 struct Live {
     /// The flag, and its group.
@@ -70,17 +93,9 @@ pub(crate) struct Access {
 impl Access {
     /// Reads this server's files, and returns its flags with the cluster's in place of the shared ones.
     pub(crate) fn open(store: &Store, flags: &Serve, start: &Start) -> Result<(Access, Serve)> {
-        let mut given = BTreeMap::<&str, Flags>::new();
-        for (flag, values) in &flags.given {
-            if let Some(name) = group_of(flag) {
-                given.entry(name).or_default().insert(flag.clone(), values.clone());
-            }
-        }
+        let (given, groups) = given(flags)?;
         let (id, address) = (start.id.clone(), start.address.clone());
-        let mut own = Own { id, member: store.member_id(), address, ..Own::default() };
-        for (name, flags) in &given {
-            own.groups.insert((*name).to_owned(), files::read(flags)?);
-        }
+        let mut own = Own { id, member: store.member_id(), address, groups, ..Own::default() };
         let mut record = read(store)?;
         let settings = stored_settings::read(store, store.get(stored_settings::KEY).as_ref())?;
         let mut lacking = record.unshared(&settings);
@@ -102,7 +117,14 @@ impl Access {
             match given.get(name.as_str()) {
                 _ if name == AUDIT_DESTINATION => {}
                 Some(flags) if own.groups.get(name) == Some(group) => shared.extend(flags.clone()),
-                _ => shared.extend(files::write(group, &dir)?),
+                own => {
+                    if own.is_some() {
+                        tracing::warn!(
+                            "using the cluster's {name}, and not this server's own, which differs"
+                        );
+                    }
+                    shared.extend(files::write(group, &dir)?);
+                }
             }
         }
         if shared.contains_key(AUDIT_POLICY) {
@@ -209,9 +231,19 @@ impl Access {
             // An editor may have removed the file for a moment.
             let Ok(present) = files::read(&flags) else { continue };
             if present.get(live.name) != group.get(live.name) {
-                files::link(&live.link, file)?;
                 group.extend(present);
-                live.is_edited = true;
+                let running = self.own.running.get(live.name).cloned();
+                let has_effect = self.own.groups.get(live.name).map(digest) == running;
+                if has_effect || Some(digest(group)) == running {
+                    files::link(&live.link, file)?;
+                    live.is_edited = true;
+                } else {
+                    tracing::warn!(
+                        "the edit of {} has no effect, because the cluster's {} differed before",
+                        file.display(),
+                        live.name
+                    );
+                }
             }
             if live.is_edited && is_in_force(&live.link) {
                 live.is_edited = false;
@@ -233,7 +265,9 @@ impl Access {
                 continue;
             };
             let present = digest(group);
-            if present != live.seen {
+            // The record has not taken an edit, if another server's came first.
+            let is_behind = !live.is_edited && self.own.running.get(live.name) != Some(&present);
+            if present != live.seen || is_behind {
                 let own = live.own.as_ref().filter(|(_, own)| own == group);
                 let file = match own {
                     Some((file, _)) => Some(file.clone()),

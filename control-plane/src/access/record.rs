@@ -45,7 +45,7 @@ struct Server {
     address: String,
     own: Digests,
     running: Digests,
-    /// Its groups that differed from the cluster's from the beginning.
+    /// Its groups that have differed from the cluster's since they were given or edited.
     unused: BTreeSet<String>,
 }
 
@@ -89,7 +89,10 @@ impl Record {
         for name in present.keys().chain(stored.keys()).collect::<BTreeSet<_>>() {
             let (line, value) = (present.get(name), stored.get(name));
             let applies = match (previous.as_ref().map(|previous| previous.own.get(name)), line) {
-                (Some(before), Some(_)) => before != line,
+                // An edit of a file that has no effect must not replace the one that has.
+                (Some(before), Some(_)) => {
+                    before != line && (before == value || before.is_none() || value.is_none() || is_alone)
+                }
                 // Credentials are revoked by removing their flag from all servers.
                 (Some(before), None) => before == value && !is_elsewhere(name, value),
                 (None, Some(_)) => is_alone || value.is_none(),
@@ -103,7 +106,9 @@ impl Record {
                 self.groups.extend(own.groups.get(name).map(|group| (name.clone(), group.clone())));
             } else if line.is_some()
                 && line != value
-                && previous.as_ref().is_none_or(|previous| previous.unused.contains(name))
+                && previous
+                    .as_ref()
+                    .is_none_or(|previous| previous.unused.contains(name) || previous.own.get(name) != line)
             {
                 unused.insert(name.clone());
             }
@@ -112,6 +117,17 @@ impl Record {
         let (address, running) = (own.address.clone(), own.running.clone());
         self.servers
             .insert(own.id.clone(), Server { member: own.member, address, own: present, running, unused });
+    }
+
+    /// The groups of a server that is new to the record, if the cluster has others in their place.
+    pub(super) fn overridden(&self, groups: &Groups) -> Option<String> {
+        let (own, stored) = (digests(groups), digests(&self.groups));
+        let is_reported =
+            |name: &String| self.servers.values().any(|server| server.own.get(name) == own.get(name));
+        listed(
+            own.keys()
+                .filter(|name| stored.get(*name).is_some_and(|it| *it != own[*name]) && !is_reported(name)),
+        )
     }
 
     /// The settings that the cluster lacks, although servers had them before they could share them.
@@ -135,7 +151,7 @@ impl Record {
             problems.extend(listed(unused.iter()).map(|names| {
                 format!(
                     "the server {address} uses the cluster's {names}, and not its own, which differs: remove the setting there or \
-                     give it the value that all servers are to use, and restart the server"
+                     give it the cluster's value, and restart the server"
                 )
             }));
         }
@@ -188,6 +204,8 @@ mod tests {
             ("restarted", 1, "one", "", ALL, "b", 0),
             ("joined with another one", 3, "three", "c", ALL, "b", 1),
             ("restarted with that", 3, "three", "c", ALL, "b", 1),
+            ("edited while it has no effect", 3, "three", "e", ALL, "b", 1),
+            ("given the cluster's", 3, "three", "b", ALL, "b", 0),
             ("edited", 3, "three", "d", ALL, "d", 2),
             ("restarted with a stale one", 2, "two", "b", ALL, "d", 1),
             ("given to a second one", 1, "one", "d", ALL, "d", 0),
@@ -215,6 +233,15 @@ mod tests {
             }
             assert_eq!(record.warning(id).is_some(), what.contains("stale"), "{what}");
         }
+    }
+
+    #[test]
+    fn an_upgrade_does_not_override_a_server_s_own_file() {
+        let mut record = Record::decode(None).unwrap();
+        assert_eq!(record.overridden(&groups("strict")), None, "the first server");
+        record.report(&Own { member: 1, groups: groups("lax"), ..Own::default() }, &[1, 2]);
+        let found = ["strict", "lax", ""].map(|own| record.overridden(&groups(own)));
+        assert_eq!(found, [Some(NAME.to_owned()), None, None]);
     }
 
     #[test]

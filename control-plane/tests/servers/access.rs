@@ -163,4 +163,30 @@ mod slow {
         assert_eq!(of_two(), policy("Request"));
         until("both have it in force", async || two.problems().await == json!([])).await;
     }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_edit_of_a_file_without_effect_changes_nothing() {
+        let dir = tempfile::tempdir().unwrap();
+        let [mut one, mut two] = ["one", "two"].map(|name| Server::new(dir.path().join(name)));
+        let file = |server: &Server| server.dir.with_extension("policy");
+        for (server, level) in [(&mut one, "Request"), (&mut two, "None")] {
+            fs::write(file(server), policy(level)).unwrap();
+            server.flags = vec![
+                format!("--audit-policy-file={}", file(server).display()),
+                "--audit-log-path=-".to_owned(),
+            ];
+        }
+        one.start().await;
+        two.join(&one).await;
+        let in_use =
+            |server: &Server| fs::read_to_string(server.dir.join("access/audit-policy-file")).unwrap();
+        fs::write(file(&two), policy("None") + "# a comment\n").unwrap();
+        two.process.as_ref().unwrap().says("has no effect").await;
+        assert_eq!([in_use(&one), in_use(&two)], [policy("Request"), policy("Request")]);
+        assert_ne!(two.problems().await, json!([]));
+        fs::write(file(&two), policy("Request")).unwrap();
+        until("the files are alike", async || two.problems().await == json!([])).await;
+        fs::write(file(&two), policy("Metadata")).unwrap();
+        until("the next edit counts", async || in_use(&one) == policy("Metadata")).await;
+    }
 }

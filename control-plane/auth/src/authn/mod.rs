@@ -24,6 +24,7 @@ mod tokenwebhook;
 pub use external::Settings;
 pub use frontproxy::FrontProxySettings;
 pub use oidc::configuration::OidcSettings;
+pub use token_file::check_token_file;
 pub use tokenwebhook::TokenWebhookSettings;
 
 use crate::authn::token_use::TokenUses;

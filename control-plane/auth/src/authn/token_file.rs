@@ -64,6 +64,14 @@ impl TokenFile {
     }
 }
 
+/// Reads a file with tokens without using it.
+///
+/// # Errors
+/// As at the server's start.
+pub fn check_token_file(path: &Path) -> Result<(), String> {
+    TokenFile::open(path).map(drop)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

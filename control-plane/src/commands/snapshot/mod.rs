@@ -180,6 +180,12 @@ impl SnapshotCommand {
              have to join it again, after `skep reset`.",
             data_dir.display()
         );
+        if skep_client::release::is_before(&restored.snapshot.version, "0.5.0") {
+            eprintln!(
+                "The snapshot is from before 0.5.0, so it has no files for authentication, authorization, admission or auditing. Give the \
+                 server those that the former servers had."
+            );
+        }
         if let Some(path) = restored.configuration {
             eprintln!("Start it with --encryption-provider-config {}", path.display());
         }

@@ -58,8 +58,10 @@ pub(super) async fn restore_and_read(
     let caches = Caches::start(store.clone(), skep_kinds::table()).await;
     let table = caches.map(|caches| caches.table());
     let stored = store.range(REGISTRY.as_bytes(), &skep_store::prefix_end(REGISTRY.as_bytes()), 0, None);
+    let access = store.get(skep_apiserver::encryption::ACCESS_KEY);
     store.shutdown().await;
-    let (table, stored) = (table?, stored?.kvs);
+    let (table, mut stored) = (table?, stored?.kvs);
     let findings = Findings::of(&table, &stored, restored.snapshot.objects);
+    stored.extend(access);
     Ok((restored.snapshot, findings, stored))
 }

@@ -7,6 +7,7 @@
 use super::changes;
 use super::rehearsal::{in_scratch, restore_and_read};
 use super::scratch::Scratch;
+use crate::flags::Serve;
 use anyhow::{Context, Result, bail, ensure};
 use http::Method;
 use http_body_util::BodyExt;
@@ -26,9 +27,11 @@ const TIMEOUT: Duration = Duration::from_secs(600);
 /// Number of unreadable objects that an error names.
 const NAMED: usize = 3;
 
-/// Fails unless this version reads every object of the server with these files. If that server runs, at `url`, this version must also be
+/// Fails unless this version reads every object of the server with these flags. If that server runs, at `url`, this version must also be
 /// able to run beside all servers of its cluster. Lists what will change for the cluster.
-pub(crate) fn check_upgrade(url: &str, files: Settings) -> Result<()> {
+pub(crate) fn check_upgrade(url: &str, flags: &Serve) -> Result<()> {
+    flags.identity.check_token_file()?;
+    let files = flags.encryption.settings(&flags.data_dir);
     // If memory runs out nevertheless, the kernel ends this process first. Without `/proc`, only that protection is missing.
     let _ = fs::write("/proc/self/oom_score_adj", "1000");
     let store = files.data_dir.join("store");
@@ -44,6 +47,9 @@ pub(crate) fn check_upgrade(url: &str, files: Settings) -> Result<()> {
             restore_and_read(&scratch.snapshot(), scratch.data_dir(), files.configuration.clone()).await?;
         // The snapshot of a stopped server has the version of this program.
         let former = if is_running { snapshot.version.as_str() } else { "" };
+        if !release::is_before(release::OLDEST, former) {
+            crate::access::check_upgrade(flags, &stored)?;
+        }
         anyhow::Ok((findings, changes::of(former, &stored)))
     };
     let (findings, changes) = in_scratch(0, async |scratch| {
