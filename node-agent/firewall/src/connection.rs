@@ -76,6 +76,28 @@ mod tests {
     }
 
     #[test]
+    fn a_rule_that_drops_only_replies_is_found() {
+        let connection = Connection {
+            input: "skep0123456789a",
+            output: Some("eth0"),
+            source: IpAddr::from([10, 244, 0, 5]),
+            destination: IpAddr::from([198, 51, 100, 2]),
+            protocol: Protocol::Tcp,
+            port: 80,
+            network: "10.244.0.0/16",
+        };
+        for (first, is_blocked) in
+            [("", true), ("-A FORWARD -m state --state ESTABLISHED -j ACCEPT\n", false)]
+        {
+            let text =
+                format!("*filter\n:FORWARD ACCEPT\n{first}-A FORWARD -i eth0 ! -s 192.0.2.0/24 -j DROP\n");
+            let (rules, flow) = (Rules::parse("", &text), Flow::from(connection));
+            assert_eq!(rules.explain_drop(&flow), None);
+            assert_eq!(rules.explain_drop(&flow.replies()).is_some(), is_blocked);
+        }
+    }
+
+    #[test]
     fn a_drop_before_routing_is_found_for_received_and_forwarded_connections() {
         let rules =
             Rules::parse("", "*raw\n:PREROUTING ACCEPT\n-A PREROUTING -s 10.244.0.0/24 -j DROP\nCOMMIT\n");

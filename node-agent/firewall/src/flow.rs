@@ -117,6 +117,17 @@ impl Flow {
         [out.clone(), out.reversed()]
     }
 
+    /// The replies to a forwarded connection.
+    #[must_use]
+    pub fn replies(self) -> Self {
+        Self {
+            name: format!("the reply to {}", self.name),
+            port: ANY_PORT,
+            state: "established",
+            ..self.reversed()
+        }
+    }
+
     fn reversed(self) -> Self {
         Self {
             input: self.output,

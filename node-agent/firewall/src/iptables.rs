@@ -118,7 +118,8 @@ fn rules(text: &str) -> Vec<Rule> {
             "-s" => (Field::Source, |text| network(text).map(Value::Net)),
             "-d" => (Field::Destination, |text| network(text).map(Value::Net)),
             "-p" => (Field::Protocol, |text| Some(word(text))),
-            "--dport" | "--dports" => (Field::Port, range),
+            // Services are translated before netfilter sees a packet.
+            "--dport" | "--dports" | "--ctorigdstport" => (Field::Port, range),
             "--ctstate" | "--state" => (Field::State, |text| Some(word(&text.to_ascii_lowercase()))),
             "--dst-type" if !text.contains("--limit-iface") => {
                 (Field::DestinationType, |text| Some(word(&text.to_ascii_lowercase())))

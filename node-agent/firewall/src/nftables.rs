@@ -160,6 +160,7 @@ fn nftables_match(value: &Json) -> Vec<Condition> {
         (_, _, Some("ip" | "ip6"), Some("saddr")) => Field::Source,
         (_, _, Some("ip" | "ip6"), Some("daddr")) => Field::Destination,
         (_, _, Some(_), Some("dport")) => Field::Port,
+        (_, Some("proto-dst"), ..) if left["ct"]["dir"] == "original" => Field::Port,
         _ if left["fib"] == serde_json::json!({"result": "type", "flags": ["daddr"]}) => {
             Field::DestinationType
         }

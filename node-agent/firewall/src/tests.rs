@@ -349,8 +349,10 @@ fn rules_for_node_ports_are_named_as_ineffective() {
         }
     }
     for (stock, chain) in [(UFW, "ufw-user-input"), (DOCKER, "DOCKER-USER")] {
-        let rules = with_first(stock, chain, "-p tcp --dport 30080 -j DROP");
-        assert!(rules.explain_ineffective(&ports)[0].contains(chain));
+        for port in ["--dport", "-m conntrack --ctorigdstport"] {
+            let rules = with_first(stock, chain, &format!("-p tcp {port} 30080 -j DROP"));
+            assert!(rules.explain_ineffective(&ports)[0].contains(chain));
+        }
     }
     let all = [ServicePorts { ports: (1, u16::MAX), ..ports[0] }];
     for (nftables, iptables) in [("", DOCKER), ("", UFW), (FIREWALLD, ""), (FIREWALLD_OPENED, "")] {

@@ -32,6 +32,8 @@ const START: Duration = Duration::from_secs(10);
 enum Holder {
     Root,
     Nobody,
+    /// Nobody, for longer than a start takes.
+    Gone,
     User(u32),
 }
 
@@ -107,10 +109,16 @@ impl DnsPort {
             return false;
         }
         let holder = |at: &SocketAddr| {
-            Holder::of(*at).unwrap_or_else(|error| {
+            let before = self.holders.get(at).copied();
+            let found = Holder::of(*at).unwrap_or_else(|error| {
                 tracing::debug!(%at, %error, "cannot find out who has the DNS port");
-                self.holders.get(at).copied().unwrap_or(Holder::Root)
-            })
+                before.unwrap_or(Holder::Root)
+            });
+            match (before, found) {
+                (Some(Holder::Gone), Holder::Nobody) => Holder::Gone,
+                (Some(Holder::Nobody), Holder::Nobody) if now >= self.changed + START => Holder::Gone,
+                _ => found,
+            }
         };
         let holders: BTreeMap<_, _> = addresses.iter().map(|at| (*at, holder(at))).collect();
         let is_changed = holders != self.holders;
@@ -118,8 +126,7 @@ impl DnsPort {
             tracing::info!(?holders, "pods get DNS only at ports that root has opened");
             (self.holders, self.changed) = (holders, now);
         }
-        let is_starting =
-            now < self.changed + START && self.holders.values().any(|one| *one == Holder::Nobody);
+        let is_starting = self.holders.values().any(|one| *one == Holder::Nobody);
         self.next_check = now + if is_starting { SHORT_PERIOD } else { PERIOD };
         is_changed
     }
@@ -150,6 +157,11 @@ impl DnsPort {
 
     pub(super) fn problems(&self) -> Vec<String> {
         let problem = |(at, holder): (&SocketAddr, &Holder)| {
+            if *holder == Holder::Gone {
+                return Some(format!(
+                    "pods cannot resolve names, because skep-dns does not listen at {at}: see `systemctl status skep-dns` on the node"
+                ));
+            }
             let Holder::User(user) = holder else { return None };
             Some(format!(
                 "pods cannot resolve names, because the user {user} has opened {at}, the port of skep-dns: end the program that \
@@ -229,6 +241,9 @@ mod tests {
         port.changed().await;
         assert!(port.guard(&dns).ports[0].endpoints.is_empty(), "anyone can take a free port");
         assert!(port.problems().is_empty());
+        port.changed -= START;
+        port.changed().await;
+        assert!(port.problems().concat().contains("skep-dns does not listen"));
 
         let _server = TcpListener::bind(at).unwrap();
         port.changed().await;

@@ -1,9 +1,10 @@
 //! Whether the host's firewall blocks a connection.
 
 use super::{Tracer, text};
+use crate::addresses::NodeIps;
 use skep_dataplane::Forwarding;
 use skep_dataplane::trace::{FirstPacket, LiveMaps};
-use skep_firewall::{Connection, Rules};
+use skep_firewall::{Connection, Flow, Machine, Port, Rules, interface_of};
 use skep_observe::TraceStep;
 
 const STAGE: &str = "firewall";
@@ -39,7 +40,9 @@ impl Tracer {
             port: packet.destination.port(),
             network: &network,
         };
-        let why = Rules::read().explain_drop(&connection.into());
+        let (rules, flow) = (Rules::read(), Flow::from(connection));
+        let of_replies = || interfaces.output.and_then(|_| rules.explain_drop(&flow.clone().replies()));
+        let why = rules.explain_drop(&flow).or_else(of_replies);
         let is_bypassed = interfaces.output.is_some()
             && match maps.forwarding().map_err(text)? {
                 Forwarding::Kernel => false,
@@ -49,6 +52,16 @@ impl Tracer {
                 Forwarding::Ebpf | Forwarding::Bypass => true,
             };
         Ok(Some(explain(&self.flags.node_name, why.as_deref(), is_bypassed)))
+    }
+
+    /// The step for the tunnel's own packets, if the firewall drops them.
+    pub(super) fn tunnel_step(&self) -> Option<TraceStep> {
+        let address = NodeIps::of_node(&self.informers.node.list().first()?.value())?.v4;
+        let from_machines = &[Port { name: "the tunnel", protocol: "udp", port: self.flags.tunnel_port }];
+        let (uplink, pods) = (&interface_of(address)?, self.flags.cluster_cidr.v4);
+        let flows = Machine { uplink, address, pods, from_pods: &[], from_machines }.received();
+        let why = Rules::read().explain_drops(&flows).pop()?;
+        Some(explain(&self.flags.node_name, Some(&why), false))
     }
 }
 

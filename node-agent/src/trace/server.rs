@@ -37,7 +37,15 @@ impl Tracer {
         };
         let is_remote =
             maps.interface_of(from).map_err(text)?.is_none() && !maps.is_node(from).map_err(text)?;
-        let uplink = self.uplinks.borrow().main_name();
+        let mut uplink = self.uplinks.borrow().main_name();
+        let tunnel = maps.tunnel().map_err(text)?;
+        if is_remote
+            && tokio::runtime::Handle::current().block_on(route::find(from))?
+                == route::Route::Interface(tunnel)
+        {
+            report.steps.extend(self.tunnel_step());
+            uplink = interface_name(tunnel);
+        }
         // Without the pod's interface, the rules for the node itself would be evaluated.
         if let (true, Some(input)) = (is_remote && (endpoint.pod.is_none() || interface.is_some()), &uplink) {
             let output = interface.as_ref().and_then(|interface| interface_name(interface.ifindex));
