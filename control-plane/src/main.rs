@@ -75,7 +75,10 @@ fn run(cli: Cli) -> anyhow::Result<()> {
         return command.run(flags::check_setting);
     }
     if let Some(url) = cli.check_upgrade {
-        return commands::check_upgrade(&url, &cli.serve);
+        let flags = &cli.serve;
+        flags.identity.check_token_file()?;
+        let files = flags.encryption.settings(&flags.data_dir);
+        return commands::check_upgrade(&url, files, |stored| access::check_upgrade(flags, stored));
     }
     init_logging(cli.serve.verbose);
     private::restrict_data_dir(&cli.serve.data_dir);

@@ -7,7 +7,6 @@
 use super::changes;
 use super::rehearsal::{in_scratch, restore_and_read};
 use super::scratch::Scratch;
-use crate::flags::Serve;
 use anyhow::{Context, Result, bail, ensure};
 use http::Method;
 use http_body_util::BodyExt;
@@ -16,7 +15,7 @@ use skep_apiserver::servers::{self, Server};
 use skep_apiserver::snapshots;
 use skep_client::{Config, HttpClient, release};
 use skep_pki::Pki;
-use skep_store::{DataDir, DataFormat, StoreError};
+use skep_store::{DataDir, DataFormat, KeyValue, StoreError};
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -27,11 +26,13 @@ const TIMEOUT: Duration = Duration::from_secs(600);
 /// Number of unreadable objects that an error names.
 const NAMED: usize = 3;
 
-/// Fails unless this version reads every object of the server with these flags. If that server runs, at `url`, this version must also be
-/// able to run beside all servers of its cluster. Lists what will change for the cluster.
-pub(crate) fn check_upgrade(url: &str, flags: &Serve) -> Result<()> {
-    flags.identity.check_token_file()?;
-    let files = flags.encryption.settings(&flags.data_dir);
+/// Fails unless this version reads every object of the server with these files. If that server runs, at `url`, this version must also be
+/// able to run beside all servers of its cluster. Lists what will change for the cluster. `check_access` gets the stored keys.
+pub(crate) fn check_upgrade(
+    url: &str,
+    files: Settings,
+    check_access: impl Fn(&[KeyValue]) -> Result<()>,
+) -> Result<()> {
     // If memory runs out nevertheless, the kernel ends this process first. Without `/proc`, only that protection is missing.
     let _ = fs::write("/proc/self/oom_score_adj", "1000");
     let store = files.data_dir.join("store");
@@ -48,7 +49,7 @@ pub(crate) fn check_upgrade(url: &str, flags: &Serve) -> Result<()> {
         // The snapshot of a stopped server has the version of this program.
         let former = if is_running { snapshot.version.as_str() } else { "" };
         if !release::is_before(release::OLDEST, former) {
-            crate::access::check_upgrade(flags, &stored)?;
+            check_access(&stored)?;
         }
         anyhow::Ok((findings, changes::of(former, &stored)))
     };
