@@ -84,6 +84,7 @@ leftovers() {
     grep -vE /test/added \
         -e '^file /(var/(cache|lib/(apt|dpkg|systemd)|log/(apt|journal|dpkg.log)|tmp)|tmp|root/.kube|run/(systemd|log|udev))(/|$)' \
         -e '^file /etc/((passwd|group|g?shadow|sub[ug]id)-|\.pwd\.lock)$' \
+        -e '^mount /run/credentials/systemd-' \
         -e '^(cgroup|process) .*(binfmt_misc|registry|steps|systemd|udev)' || true
 }
 
