@@ -2,7 +2,7 @@
 # Moves a cluster of Kubernetes' own programs to Skep: `bash migration.sh DIRECTORY-OF-SKEP`, as root. PROGRAMS has the folders with
 # Kubernetes, etcd, kubectl, helm, Argo CD and Redis; ARCHIVE is the image IMAGE of PostgreSQL.
 # shellcheck disable=SC1091,SC2153,SC2154,SC2329 # The included script has variables, and calls functions by name.
-source "$(dirname "$0")/../../node-agent/install/tests/without-package.sh"
+source "$(dirname "$0")/../../node-agent/cli/install/tests/without-package.sh"
 
 # start NAME COMMAND…
 start() {

@@ -15,7 +15,7 @@ use anyhow::{Context, Result};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
-use skep_observe::{Figures, Interval, Timeline, TrafficReport};
+use skep_reports::{Figures, Interval, Timeline, TrafficReport};
 
 /// Names of workloads in a namespace. Each calls two others, from left to right, through Services.
 const NAMES: [&str; 20] = [

@@ -104,7 +104,7 @@ enum Task {
     Chart,
     /// Write the sections of `docs/configuration.md` that list flags and settings, from the programs' definitions.
     Docs,
-    /// Write the generated tables in `control-plane/api/facts` from the Go types of Kubernetes, and print the fields that are new.
+    /// Write the generated tables in `control-plane/api/schema/facts` from the Go types of Kubernetes, and print the fields that are new.
     Facts {
         /// The folder of the module k8s.io/api. The modules apimachinery, apiextensions-apiserver and kube-aggregator must be beside it,
         /// as in `staging/src/k8s.io` of Kubernetes' source.

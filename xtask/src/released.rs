@@ -85,10 +85,13 @@ mod tests {
         for (path, text) in [
             ("tests/reference/released.tsv", format!("the manual of {version} ")),
             ("tests/reference/released.tsv", format!("localhost/skep-demo:{version}")),
-            ("control-plane/tests/released.rs", format!("{commit:?}, Start")),
-            ("control-plane/tests/released.rs", format!("a_snapshot_of_{name}_is_restored")),
-            ("control-plane/tests/released.rs", format!("an_encrypted_snapshot_of_{name}_is_restored")),
-            ("node-agent/dataplane/tests/released.rs", format!("skep-ebpf-{version}.o")),
+            ("control-plane/server/tests/released.rs", format!("{commit:?}, Start")),
+            ("control-plane/server/tests/released.rs", format!("a_snapshot_of_{name}_is_restored")),
+            (
+                "control-plane/server/tests/released.rs",
+                format!("an_encrypted_snapshot_of_{name}_is_restored"),
+            ),
+            ("node-agent/network/dataplane/tests/released.rs", format!("skep-ebpf-{version}.o")),
         ] {
             assert!(read(path).contains(&text), "add the release {version} to {path}, which lacks `{text}`");
         }

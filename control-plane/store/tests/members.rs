@@ -281,7 +281,7 @@ async fn a_leader_refuses_what_it_cannot_encrypt() {
 async fn a_directory_of_the_first_release_becomes_one_of_three() {
     let dirs: Vec<TempDir> = (0..3).map(|n| TempDir::new(&format!("members-released-{n}"))).collect();
     std::fs::create_dir_all(&dirs[0].0).unwrap();
-    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/released.tar.xz");
+    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/../server/tests/released.tar.xz");
     let unpacked = Command::new("tar").arg("-xJf").arg(archive).arg("-C").arg(&dirs[0].0).status().unwrap();
     assert!(unpacked.success());
     let released = dirs[0].0.join("store");

@@ -5,7 +5,7 @@ use crate::routing::NO_ROUTE;
 use crate::target;
 use crate::worker::Shared;
 use http::request::Parts;
-use skep_observe::{TraceReport, TraceService, TraceStep};
+use skep_reports::{TraceReport, TraceService, TraceStep};
 use skep_routes::Name;
 use skep_routes::path::Path;
 use skep_routes::table::{Entry, Filter, Mode, PathMatch, Rule};

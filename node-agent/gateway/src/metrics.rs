@@ -5,7 +5,7 @@
 use http::StatusCode;
 use parking_lot::{Mutex, MutexGuard};
 use skep_metrics::{Exposition, Kind, Numbers};
-use skep_observe::{HttpReport, Peer, RouteReport};
+use skep_reports::{HttpReport, Peer, RouteReport};
 use skep_routes::Key;
 use skep_routes::table::Rule;
 use std::collections::{BTreeMap, HashSet};

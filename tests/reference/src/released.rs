@@ -226,7 +226,7 @@ mod tests {
 
     #[test]
     fn log_levels_follow_rust_log() {
-        for program in ["control-plane", "node-agent", "node-agent/dns"] {
+        for program in ["control-plane/server", "node-agent/agent", "node-agent/network/dns"] {
             let main = crate::root().join(program).join("src/main.rs");
             let text = std::fs::read_to_string(&main).unwrap();
             assert!(

@@ -84,7 +84,7 @@ fn page_with(browser: &mut Browser, url: &str, texts: &[&str]) -> Result<String>
 
 #[test]
 fn page_passes_its_own_tests_and_has_a_readable_geometry() -> Result<()> {
-    let page = Layout::find().root.join("node-agent/kubectl/src/map/page/index.html");
+    let page = Layout::find().root.join("node-agent/cli/kubectl/src/map/page/index.html");
     let mut browser = Browser::start()?;
     browser.open(&format!("file://{}", page.display()))?;
     for script in ["graphs.js", "geometry.js", "tests.js"] {

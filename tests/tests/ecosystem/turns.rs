@@ -4,7 +4,7 @@ use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
-use skep_observe::TrafficReport;
+use skep_reports::TrafficReport;
 use skep_testing::Random;
 use skep_tests::TestCluster;
 

@@ -229,7 +229,7 @@ scenario_refusals() {
 
 scenario_compose() {
     use_docker
-    compose() { env TOKEN=$TOKEN "$TOOLS/docker-compose-sid/usr/bin/docker-compose" --file "$ROOT/node-agent/install/packaging/node/compose.yaml" "$@"; }
+    compose() { env TOKEN=$TOKEN "$TOOLS/docker-compose-sid/usr/bin/docker-compose" --file "$ROOT/node-agent/cli/install/packaging/node/compose.yaml" "$@"; }
     docker run --detach --privileged --name other --publish 127.0.0.1:7443:6443 $IMAGE
     compose up --wait || fail "docker compose up"
     compose exec server skep kubeconfig >"$KUBECONFIG"

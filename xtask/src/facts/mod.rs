@@ -1,4 +1,4 @@
-//! `cargo xtask facts`: generates the tables in `control-plane/api/facts` from the Go types of Kubernetes.
+//! `cargo xtask facts`: generates the tables in `control-plane/api/schema/facts` from the Go types of Kubernetes.
 
 mod api;
 mod go;
@@ -17,7 +17,7 @@ use skep_base::file::{Durability, replace};
 use api::{Api, schema_prefix};
 
 /// The folder of the tables in the repository.
-const FOLDER: &str = "control-plane/api/facts";
+const FOLDER: &str = "control-plane/api/schema/facts";
 
 /// The packages with API types outside of the module `api`.
 const OTHER_PACKAGES: [&str; 3] = [

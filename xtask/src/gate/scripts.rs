@@ -25,7 +25,7 @@ const LOCK: &str = "package-lock.json";
 /// Its configuration of ESLint.
 const ESLINT_CONFIG: &str = "eslint.config.mjs";
 /// The configuration of the type check, relative to the repository.
-const JSCONFIG: &str = "node-agent/kubectl/src/map/page/jsconfig.json";
+const JSCONFIG: &str = "node-agent/cli/kubectl/src/map/page/jsconfig.json";
 
 /// The installed linters.
 pub(super) struct Linters {
@@ -114,8 +114,8 @@ mod tests {
         for script in [
             ".ci/run",
             ".github/start-debian.sh",
-            "node-agent/install/packaging/deb/postinst",
-            "node-agent/install/packaging/rpm/post",
+            "node-agent/cli/install/packaging/deb/postinst",
+            "node-agent/cli/install/packaging/rpm/post",
             "xtask/src/machines/guest/steps.sh",
         ] {
             assert!(is_found(script), "{script}");

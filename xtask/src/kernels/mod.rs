@@ -182,8 +182,10 @@ mod tests {
     #[test]
     fn skipped_and_unsupported_tests_exist() {
         let read = |path: &str| fs::read_to_string(Layout::find().root.join(path)).unwrap();
-        let tests: String =
-            table::TESTS.iter().map(|name| read(&format!("node-agent/dataplane/tests/{name}.rs"))).collect();
+        let tests: String = table::TESTS
+            .iter()
+            .map(|name| read(&format!("node-agent/network/dataplane/tests/{name}.rs")))
+            .collect();
         let guest = read("xtask/guest/src/main.rs");
         let skipped = guest.split("const SKIPPED: &str = \"").nth(1).and_then(|rest| rest.split('"').next());
         let unsupported = KERNELS.iter().flat_map(|kernel| kernel.unsupported).map(|(name, _)| *name);

@@ -38,7 +38,7 @@ pub(super) fn cgroups(layout: &Layout) -> Result<()> {
     let mut files = vec![
         kubectl::recent(layout)?,
         layout.bin().join("skep-ebpf.o"),
-        layout.root.join("node-agent/install/tests/without-package.sh"),
+        layout.root.join("node-agent/cli/install/tests/without-package.sh"),
     ];
     for (_, program) in [builder::BINARIES, builder::STATIC].concat() {
         files.extend([layout.bin().join(program), layout.target.join(Profile::Tests.dir()).join(program)]);

@@ -21,7 +21,7 @@ use crate::run::{captured, command, text};
 pub(crate) const PROGRAMS: &[&str] = &["skep", "skep-server", "skep-agent", "skep-dns", "kubectl-skep"];
 /// Files of the agent in `/usr/lib/skep`.
 const LIBRARY: &[&str] = &["skep-cni", "skep-ebpf.o"];
-/// Files of the folder `node-agent/install/packaging/`, and where they are installed.
+/// Files of the folder `node-agent/cli/install/packaging/`, and where they are installed.
 const FILES: &[(&str, &str)] = &[
     ("config.yaml", "etc/skep/config.yaml"),
     ("systemd/skep-containerd.service", "usr/lib/systemd/system/skep-containerd.service"),
@@ -65,7 +65,7 @@ pub(super) fn stage(layout: &Layout, programs: &Programs, root: &Path) -> Result
         }
     }
     for (from, to) in FILES {
-        let from = layout.root.join("node-agent/install/packaging").join(from);
+        let from = layout.root.join("node-agent/cli/install/packaging").join(from);
         // With its mode, because one is a script.
         fs::copy(&from, place(root, to)?).with_context(|| format!("{}", from.display()))?;
     }

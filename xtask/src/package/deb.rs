@@ -10,7 +10,7 @@ use flate2::{Compression, GzBuilder};
 use super::{Package, contents};
 use crate::layout::Layout;
 
-/// Maintainer scripts, in `node-agent/install/packaging/deb`.
+/// Maintainer scripts, in `node-agent/cli/install/packaging/deb`.
 const SCRIPTS: &[&str] = &["preinst", "postinst", "prerm", "postrm"];
 
 /// Writes the package. `data` is the compressed tarball of its files.

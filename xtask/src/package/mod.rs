@@ -80,12 +80,12 @@ pub(crate) fn time(layout: &Layout) -> u64 {
     set.or_else(commit).and_then(|time| time.trim().parse().ok()).unwrap_or_default()
 }
 
-/// A script of the folder `node-agent/install/packaging/`, with the format of the store and the shared parts filled in.
+/// A script of the folder `node-agent/cli/install/packaging/`, with the format of the store and the shared parts filled in.
 pub(crate) fn script(root: &Path, name: &str) -> Result<String> {
-    let file = root.join("node-agent/install/packaging").join(name);
+    let file = root.join("node-agent/cli/install/packaging").join(name);
     let text = fs::read_to_string(&file).with_context(|| format!("{}", file.display()))?;
-    let own_files = include_str!("../../../node-agent/install/packaging/own-files");
-    let after = include_str!("../../../node-agent/install/packaging/rpm/post");
+    let own_files = include_str!("../../../node-agent/cli/install/packaging/own-files");
+    let after = include_str!("../../../node-agent/cli/install/packaging/rpm/post");
     let text = text.replace("@AFTER@", after.trim_start_matches("# shellcheck shell=sh\n").trim_end());
     Ok(text.replace("@STORE_FORMAT@", STORE_FORMAT).replace("@OWN_FILES@", own_files.trim_end()))
 }

@@ -54,18 +54,18 @@ const LINKS: &[(&str, &str)] = &[
 /// Scripts in `/usr/bin`, with their content.
 const SCRIPTS: &[(&str, &str)] = &[
     ("bash", "#!/bin/sh\nexec sh \"$@\"\n"),
-    ("crictl", include_str!("../../../node-agent/install/packaging/node/crictl")),
-    ("k3s", include_str!("../../../node-agent/install/packaging/node/k3s")),
+    ("crictl", include_str!("../../../node-agent/cli/install/packaging/node/crictl")),
+    ("k3s", include_str!("../../../node-agent/cli/install/packaging/node/k3s")),
     (
         "update-ca-certificates",
-        include_str!("../../../node-agent/install/packaging/node/update-ca-certificates"),
+        include_str!("../../../node-agent/cli/install/packaging/node/update-ca-certificates"),
     ),
 ];
 /// Small files, with their content.
 const FILES: &[(&str, &str)] = &[
     (
         "usr/lib/skep/node-image.yaml",
-        include_str!("../../../node-agent/install/packaging/node/defaults.yaml"),
+        include_str!("../../../node-agent/cli/install/packaging/node/defaults.yaml"),
     ),
     (
         "etc/passwd",
@@ -79,7 +79,7 @@ const FILES: &[(&str, &str)] = &[
     ("kind/version", concat!("v", skep_object::kubernetes_version!(), ".0\n")),
     (
         "kind/manifests/default-storage.yaml",
-        include_str!("../../../node-agent/install/packaging/node/standard.yaml"),
+        include_str!("../../../node-agent/cli/install/packaging/node/standard.yaml"),
     ),
 ];
 

@@ -36,8 +36,8 @@ mod tests {
     fn checks_in_a_crate_without_debug_assertions_are_reported() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
         for (text, faults) in [("debug_assert!(a);", 1), ("#[allow(unsafe_code)]", 1), ("assert!(a);", 0)] {
-            assert_eq!(check(root, &[source("control-plane/api/src/a.rs", text)]).len(), faults);
-            assert_eq!(check(root, &[source("node-agent/dataplane/src/a.rs", text)]), []);
+            assert_eq!(check(root, &[source("control-plane/api/schema/src/a.rs", text)]).len(), faults);
+            assert_eq!(check(root, &[source("node-agent/network/dataplane/src/a.rs", text)]), []);
         }
     }
 }

@@ -163,7 +163,7 @@ mod tests {
             (r#""/usr/share/skep/manual/b.md""#, 1),
             (r#""/usr/share/skep/manual/a.md#there""#, 1),
         ] {
-            let files = [source("docs/a.md", "# Here"), source("node-agent/src/a.rs", code)];
+            let files = [source("docs/a.md", "# Here"), source("node-agent/agent/src/a.rs", code)];
             assert_eq!(check(Path::new("."), &files).len(), faults, "{code}");
         }
     }

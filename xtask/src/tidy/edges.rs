@@ -8,21 +8,25 @@ use super::Fault;
 use crate::layout::Layout;
 use crate::workspace::{Dependency, Package, Workspace};
 
-/// The bottom layer: all that code outside `control-plane/` may import from there.
+/// The bottom layer.
 const COMMON: &str = "control-plane/common/";
+/// What Ingresses and routes mean. This and the bottom layer are all that code outside `control-plane/` may import from there.
+const ROUTES: &str = "control-plane/gateway/routes/";
 
 /// For the crates below a folder, the folders of this workspace that they may depend on outside of tests. The first row that matches
 /// applies. Cargo itself refuses cycles.
 const LAYERS: &[(&str, &[&str])] = &[
     (COMMON, &[COMMON]),
     // They are clients of the API server.
-    ("control-plane/controllers/", &[COMMON]),
-    ("control-plane/scheduler/", &[COMMON, "control-plane/api/"]),
+    ("control-plane/gateway/", &[COMMON]),
+    ("control-plane/controllers/", &[COMMON, "control-plane/gateway/"]),
+    ("control-plane/scheduler/", &[COMMON, "control-plane/api/schema/"]),
+    ("control-plane/store/transport/", &[COMMON, "control-plane/store/"]),
     // It is independent of Kubernetes.
     ("control-plane/store/", &["control-plane/common/base/"]),
     ("control-plane/", &["control-plane/"]),
     ("ebpf/", &["ebpf/"]),
-    ("node-agent/", &[COMMON, "ebpf/", "node-agent/"]),
+    ("node-agent/", &[COMMON, ROUTES, "ebpf/", "node-agent/"]),
     // They are not shipped.
     ("tests/", &[""]),
     ("xtask/", &[""]),
@@ -129,7 +133,7 @@ mod tests {
     #[test]
     fn forbidden_dependencies_are_reported() {
         let faults = check(&members(&[
-            ("skep-api", "control-plane/api/", &["serde", "tokio"]),
+            ("skep-api", "control-plane/api/schema/", &["serde", "tokio"]),
             ("skep-client", "control-plane/common/client/", &["skep-api", "tokio"]),
             ("skep-novel", "node-agent/novel/", &["skep-api", "skep-client"]),
             ("skep-scheduler", "control-plane/scheduler/", &["skep-api", "skep-store"]),

@@ -178,9 +178,12 @@ mod tests {
     fn vague_names_of_types_are_reported() {
         let text = "struct Told;\npub(crate) enum Way<'a> {\n    Place,\n}\npub(in crate::a) type Seen = u8;\n\
                     /// struct Made\nstruct Wayland;\nfn made(place: Place) {}\n";
-        let faults = check(&[source("node-agent/src/a.rs", text)]);
+        let faults = check(&[source("node-agent/agent/src/a.rs", text)]);
         let lines: Vec<&str> = faults.iter().map(|fault| fault.at.as_str()).collect();
-        assert_eq!(lines, ["node-agent/src/a.rs:1", "node-agent/src/a.rs:2", "node-agent/src/a.rs:5"]);
+        assert_eq!(
+            lines,
+            ["node-agent/agent/src/a.rs:1", "node-agent/agent/src/a.rs:2", "node-agent/agent/src/a.rs:5"]
+        );
         assert!(faults[1].what.contains("`Way`"));
     }
 

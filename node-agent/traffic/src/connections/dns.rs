@@ -7,7 +7,7 @@ use http_body_util::BodyExt;
 use hyper::Method;
 use serde::de::DeserializeOwned;
 use skep_agent_common::dns_http;
-use skep_observe::{DnsReport, FlowEvent, OutsideName};
+use skep_reports::{DnsReport, FlowEvent, OutsideName};
 use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::time::timeout;

@@ -3,7 +3,7 @@
 use super::names::Names;
 use super::sums::{LimitedSums, OTHER, label};
 use crate::connections::dns_metrics::{DnsClient, DnsResponses};
-use skep_observe::DnsReport;
+use skep_reports::DnsReport;
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -72,7 +72,7 @@ impl DnsSums {
 mod tests {
     use super::super::names::tests::cluster;
     use super::*;
-    use skep_observe::Peer;
+    use skep_reports::Peer;
 
     fn report(address: &str, responses: &[(&str, u64)], seconds: f64) -> DnsReport {
         DnsReport {

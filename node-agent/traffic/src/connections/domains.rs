@@ -2,7 +2,7 @@
 
 use crate::recent::Recent;
 use skep_object::domain;
-use skep_observe::{OutsideName, Peer};
+use skep_reports::{OutsideName, Peer};
 use std::net::IpAddr;
 
 /// Maximum number of names. Those of open connections are used at each reading, and stay.

@@ -6,7 +6,7 @@ use super::sums::{WorkloadSums, pair};
 use crate::connections::open_traffic::{EdgeCounts, OpenTraffic};
 use skep_abi::{Edge, EdgeKey, limits, proto};
 use skep_dataplane::OpenConnection;
-use skep_observe::{EdgeReport, ServiceName};
+use skep_reports::{EdgeReport, ServiceName};
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;

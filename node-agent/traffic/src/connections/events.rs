@@ -5,7 +5,7 @@ use super::names::Names;
 use jiff::Timestamp;
 use skep_abi::{DropReason, Event, EventKind, proto};
 use skep_dataplane::trace::Direction;
-use skep_observe::FlowEvent;
+use skep_reports::FlowEvent;
 use std::net::IpAddr;
 use std::time::Duration;
 

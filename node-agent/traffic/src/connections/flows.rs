@@ -4,7 +4,7 @@ use bytes::Bytes;
 use futures::Stream;
 use jiff::Timestamp;
 use parking_lot::Mutex;
-use skep_observe::{EventLimit, FlowEvent};
+use skep_reports::{EventLimit, FlowEvent};
 use std::time::Instant;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{Notify, broadcast};

@@ -3,7 +3,7 @@
 
 use jiff::{SignedDuration, Timestamp};
 use skep_abi::DropReason;
-use skep_observe::{FlowEvent, FlowHistory, RefusalReport, Repetitions};
+use skep_reports::{FlowEvent, FlowHistory, RefusalReport, Repetitions};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::hash::{BuildHasher, RandomState};
@@ -154,7 +154,7 @@ impl History {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skep_observe::Peer;
+    use skep_reports::Peer;
 
     fn at(second: i64) -> Timestamp {
         Timestamp::from_second(second).unwrap()

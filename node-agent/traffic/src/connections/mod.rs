@@ -53,7 +53,7 @@ use skep_client::Informer;
 use skep_client::PodCidrs;
 use skep_dataplane::Dataplane;
 use skep_dataplane::trace::Direction;
-use skep_observe::{DnsReport, FlowEvent, OutsideName, Peer, SeenTraffic, ServiceName, TrafficReport};
+use skep_reports::{DnsReport, FlowEvent, OutsideName, Peer, SeenTraffic, ServiceName, TrafficReport};
 use source::ConnectionSource;
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};

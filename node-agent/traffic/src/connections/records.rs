@@ -9,7 +9,7 @@ use anyhow::Context;
 use parking_lot::Mutex;
 use skep_abi::{DropReason, Event};
 use skep_agent_common::tasks;
-use skep_observe::{FlowEvent, ServiceName};
+use skep_reports::{FlowEvent, ServiceName};
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::net::IpAddr;

@@ -4,7 +4,7 @@ use super::{MIN_INTERVAL, Shared, name, read_clocks};
 use anyhow::Context as _;
 use bytes::Bytes;
 use jiff::{SignedDuration, Timestamp};
-use skep_observe::{CallReport, DnsReport, RouteReport, Timeline, TrafficReport, UnreachablePeer};
+use skep_reports::{CallReport, DnsReport, RouteReport, Timeline, TrafficReport, UnreachablePeer};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 

@@ -3,7 +3,7 @@
 use super::names::Owner;
 use crate::connections::metrics::{WorkloadPair, WorkloadTraffic};
 use skep_abi::{Edge, proto};
-use skep_observe::ServiceName;
+use skep_reports::ServiceName;
 use std::collections::BTreeMap;
 use std::time::Duration;
 

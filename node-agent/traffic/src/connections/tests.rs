@@ -7,7 +7,7 @@ use jiff::SignedDuration;
 use serde_json::json;
 use skep_abi::{DropReason, Edge, EdgeKey, Event, EventKind, proto};
 use skep_dataplane::{AttachedPod, Error, OpenConnection, PodAttachment, Result};
-use skep_observe::{CallReport, FlowHistory, Measure, UnreachablePeer};
+use skep_reports::{CallReport, FlowHistory, Measure, UnreachablePeer};
 use std::collections::VecDeque;
 use std::io::{Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
@@ -125,7 +125,7 @@ impl RequestSource for OneClient {
         let client = Peer { address: "10.244.1.7".into(), ..Peer::default() };
         let calls = vec![CallReport {
             protocol: CallReport::HTTP.into(),
-            sums: skep_observe::HttpReport { client, ..Default::default() },
+            sums: skep_reports::HttpReport { client, ..Default::default() },
         }];
         TrafficReport { calls, ..TrafficReport::default() }
     }

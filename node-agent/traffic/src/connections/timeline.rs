@@ -4,7 +4,7 @@
 
 use foldhash::fast::RandomState;
 use prost::encoding::{decode_varint, encode_varint};
-use skep_observe::{Figures, Interval, Measure, Peer, Subject, Timeline, TrafficReport};
+use skep_reports::{Figures, Interval, Measure, Peer, Subject, Timeline, TrafficReport};
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
 use std::hash::BuildHasher;
@@ -278,7 +278,7 @@ fn in_steps(mut periods: &[Period], step: Duration) -> Vec<&[Period]> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skep_observe::{DnsReport, HttpReport};
+    use skep_reports::{DnsReport, HttpReport};
 
     const HOUR: Duration = MAX_AGE;
 

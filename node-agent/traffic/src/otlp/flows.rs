@@ -41,7 +41,7 @@ fn flatten(prefix: &str, name: &str, value: Json, out: &mut Vec<Attribute>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skep_observe::{FlowEvent, Peer};
+    use skep_reports::{FlowEvent, Peer};
 
     #[test]
     fn fields_with_a_value_become_attributes() {

@@ -21,7 +21,7 @@ use skep_agent_common::status::{AgentStatus, Subject};
 use skep_agent_common::tasks;
 use skep_client::Informer;
 use skep_dataplane::k8s::Service;
-use skep_observe::FlowEvent;
+use skep_reports::FlowEvent;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{MissedTickBehavior, sleep, sleep_until};

@@ -21,7 +21,7 @@ use skep_agent_common::status::{AgentStatus, Subject};
 use skep_agent_common::{pods_cgroup, tasks};
 use skep_client::{Change, Client, Collection, Informer};
 use skep_dataplane::{Dataplane, Observation, Segments, Turns};
-use skep_observe::{OutsideName, Peer, TrafficReport};
+use skep_reports::{OutsideName, Peer, TrafficReport};
 use std::collections::{BTreeMap, HashSet};
 use std::net::IpAddr;
 use std::os::fd::{AsFd as _, OwnedFd};

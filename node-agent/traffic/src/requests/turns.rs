@@ -9,7 +9,7 @@ use skep_abi::turn::{TurnKey, TurnSums, midpoint};
 use skep_abi::{Addr, limits};
 use skep_dataplane::Turns;
 use skep_metrics::{Exposition, Kind};
-use skep_observe::{Figures, HttpReport, Peer, TurnReport};
+use skep_reports::{Figures, HttpReport, Peer, TurnReport};
 
 use super::counting::ServerWorkload;
 

@@ -21,8 +21,8 @@ pub(crate) fn write(dir: &Path) -> Result<()> {
     let authority_key = KeyPair::generate()?;
     fs::write(dir.join(CA), authority.self_signed(&authority_key)?.pem())?;
 
-    let mut peer = CertificateParams::new([skep_peers::SERVER_NAME.to_owned(), "127.0.0.1".to_owned()])?;
-    peer.distinguished_name.push(DnType::CommonName, skep_peers::SERVER_NAME);
+    let mut peer = CertificateParams::new([skep_transport::SERVER_NAME.to_owned(), "127.0.0.1".to_owned()])?;
+    peer.distinguished_name.push(DnType::CommonName, skep_transport::SERVER_NAME);
     peer.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth, ExtendedKeyUsagePurpose::ServerAuth];
     let key = KeyPair::generate()?;
     let certificate = peer.signed_by(&key, &Issuer::new(authority, authority_key))?;
@@ -32,8 +32,8 @@ pub(crate) fn write(dir: &Path) -> Result<()> {
 }
 
 /// Reads what [`write`] wrote.
-pub(crate) fn read(dir: &Path) -> Result<skep_peers::Identity> {
+pub(crate) fn read(dir: &Path) -> Result<skep_transport::Identity> {
     let text =
         |name: &str| fs::read_to_string(dir.join(name)).with_context(|| dir.join(name).display().to_string());
-    Ok(skep_peers::Identity { cert_pem: text(PEER[0])?, key_pem: text(PEER[1])?, ca_pem: text(CA)? })
+    Ok(skep_transport::Identity { cert_pem: text(PEER[0])?, key_pem: text(PEER[1])?, ca_pem: text(CA)? })
 }

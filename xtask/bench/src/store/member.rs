@@ -5,8 +5,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
-use skep_peers::GrpcTransport;
 use skep_store::{Config, Replication, Store};
+use skep_transport::GrpcTransport;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
@@ -52,7 +52,7 @@ async fn open(dir: &Path, peers: Peers<'_>) -> Result<Store> {
     let store = Store::open(config).await?;
     let service = store.peer_service();
     tokio::spawn(async move {
-        if let Err(error) = skep_peers::serve(listener, identity, service, std::future::pending()).await {
+        if let Err(error) = skep_transport::serve(listener, identity, service, std::future::pending()).await {
             eprintln!("connections of members: {error}");
         }
     });

@@ -77,9 +77,9 @@ mod tests {
     fn a_file_belongs_to_the_innermost_crate() {
         let workspace = workspace();
         for (file, name) in [
-            ("node-agent/src/main.rs", Some("skep-agent")),
+            ("node-agent/agent/src/main.rs", Some("skep-agent")),
             ("node-agent/pods/src/lib.rs", Some("skep-pods")),
-            ("node-agent/pods-notes.txt", Some("skep-agent")),
+            ("node-agent/pods/archives-notes.txt", Some("skep-pods")),
             ("ebpf/programs/src/maps.rs", Some("skep-dataplane")),
             ("docs/tutorial.md", None),
             ("Cargo.toml", None),

@@ -16,7 +16,7 @@ use crate::file::update;
 use crate::repository::{Fault, Source, read_tree};
 
 /// The file, relative to the repository.
-const FILE: &str = "node-agent/embedded/skep-ebpf.o.gz";
+const FILE: &str = "node-agent/agent/embedded/skep-ebpf.o.gz";
 /// What it is built from, relative to the repository.
 const SOURCES: &str = "ebpf/";
 /// Versions of the libraries in it, relative to the repository.

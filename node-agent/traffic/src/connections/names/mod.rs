@@ -9,7 +9,7 @@ use skep_client::PodCidrs;
 use skep_dataplane::k8s::Service;
 use skep_object::well_known::SERVICE_NAME;
 use skep_object::{Meta, Object};
-use skep_observe::{Peer, ServiceName, Workload, workload_by_pod_name};
+use skep_reports::{Peer, ServiceName, Workload, workload_by_pod_name};
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};

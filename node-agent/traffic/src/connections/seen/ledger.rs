@@ -1,6 +1,6 @@
 //! Which workloads have been connected, and the labels of their pods. Pure: no clock or I/O; times are seconds since 1970.
 
-use skep_observe::{OutsideName, Peer, SeenConnection, SeenPod, SeenTraffic, ServiceName};
+use skep_reports::{OutsideName, Peer, SeenConnection, SeenPod, SeenTraffic, ServiceName};
 use std::collections::{BTreeMap, HashMap};
 
 /// Version of the format.

@@ -11,7 +11,7 @@ use skep_agent_common::pod_view::PodView;
 use skep_base::file::{self, Durability};
 use skep_client::PodCidrs;
 use skep_object::Object;
-use skep_observe::{EdgeReport, SeenConnection, SeenPod, SeenTraffic};
+use skep_reports::{EdgeReport, SeenConnection, SeenPod, SeenTraffic};
 use std::io::ErrorKind;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -169,7 +169,7 @@ impl SeenRecords {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skep_observe::{OutsideName, Peer};
+    use skep_reports::{OutsideName, Peer};
 
     #[test]
     fn records_and_names_outlast_the_agent_and_begin_again_after_damage() {

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use foldhash::fast::RandomState;
 use skep_abi::Addr;
-use skep_observe::{CallReport, HttpReport, OperationReport, Peer};
 use skep_protocols::{Call, Code, Operation, Outcome, Protocol, Unread};
+use skep_reports::{CallReport, HttpReport, OperationReport, Peer};
 
 use super::sums::other;
 

@@ -17,8 +17,8 @@ use clients::{ClientSums, Link, OperationSums};
 pub(crate) use routes::Patterns;
 use skep_abi::segment::{Ends, Segment, flags};
 use skep_metrics::{Exposition, Kind};
-use skep_observe::{CallReport, OperationReport, OutsideName, OutsideNames};
 use skep_protocols::{Connection, Findings, Operation, Pending, Protocol, Side, Unread, tls};
+use skep_reports::{CallReport, OperationReport, OutsideName, OutsideNames};
 use sums::{RequestSums, WorkloadSums, in_metrics, is_doubtful, labels};
 
 use crate::recent::Recent;

@@ -1,7 +1,7 @@
 //! From segments to metrics and reports.
 
-use skep_observe::HttpReport;
 use skep_protocols::{Call, Code, Operation, Outcome};
+use skep_reports::HttpReport;
 
 use super::*;
 

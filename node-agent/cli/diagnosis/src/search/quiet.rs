@@ -1,0 +1,279 @@
+//! The answer if no episode and no fault was found, and what a diagnosis could not see.
+
+use super::{Requests, Search, unknown};
+use crate::answer::{Answer, Verdict};
+use crate::course::{Course, SLICE, SLICES, Scope, age};
+use crate::episodes::Symptom;
+use crate::facts::{Node, Pod, TargetKind};
+use crate::traffic::{Party, Series, calls, course, without_probes};
+use crate::words::{counted, kubectl, listed, time};
+use skep_reports::Measure;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+fn annotate(namespace: &str) -> String {
+    kubectl(&format!("annotate namespace {namespace} skep.dev/request-metrics=true"))
+}
+
+impl Search<'_> {
+    /// `harmless` explains an episode that needs no attention.
+    pub(super) fn without_episode(&self, all: &[Requests], harmless: Option<String>) -> Answer {
+        let mut notes = Vec::from_iter(harmless);
+        let Some(served) = all.first() else { return Answer::default() };
+        let mut hangs = false;
+        for (requests, mut episode) in all.iter().filter_map(|one| Some((one, one.signal.steady()?))) {
+            episode.slices.end = episode.slices.end.min(self.scope.window.end.max(episode.slices.start + 1));
+            hangs |= episode.symptom == Symptom::Waiting && !requests.are_sent;
+            let answer = self.explain(requests, &episode, true);
+            let is_long =
+                requests.signal.sum(&episode.slices).latency() >= 1.0 && episode.symptom == Symptom::Slow;
+            if answer.verdict == Verdict::Cause || (is_long && !requests.are_sent) {
+                return answer;
+            }
+            notes.extend(answer.evidence.into_iter().take(1));
+        }
+        let (target, window) = (self.front.target, &self.scope.window);
+        let (sums, last) = (served.signal.sum(window), served.signal.sum(&(0..1)));
+        hangs |= last.waited >= 2.0 && last.waiting > last.count;
+        let pods = Vec::from_iter(
+            self.front.parties.iter().flat_map(|party| self.pods(party)).filter(|pod| pod.is_live()),
+        );
+        let ready = pods.iter().filter(|pod| pod.is_ready).count();
+        let mut evidence = Vec::new();
+        if sums.timed > 0.0 {
+            let (requests, latency) = (counted(sums.count, "request"), time(sums.latency()));
+            let results = match (sums.unknown >= 0.5, sums.errors >= 0.5) {
+                (false, _) => format!("{:.0} failed", sums.errors),
+                (true, true) => format!("at least {:.0} failed", sums.errors),
+                (true, false) => format!("the results of {:.0} are not known", sums.unknown),
+            };
+            evidence.push(format!("{requests} took {latency} on average, and {results}."));
+        }
+        evidence.extend(
+            (!pods.is_empty()).then(|| format!("Ready: {ready} of {}.", counted(pods.len() as f64, "pod"))),
+        );
+        let own = course(self.front.unrouted(self.traffic)).sum(window).count;
+        evidence.extend(
+            (own >= 1.0).then(|| format!("The gateway answered {} itself.", counted(own, "request"))),
+        );
+        evidence.extend(notes.into_iter().chain(self.failing_dependency()));
+
+        let namespace = &target.namespace;
+        let is_seen =
+            |pod: &&Pod| self.traffic.counted.contains(&(pod.namespace.as_str(), pod.name.as_str()));
+        let is_silent = |pod: &&Pod| self.facts.nodes.get(&pod.node).is_some_and(Node::is_silent);
+        let list = kubectl(&format!("get pods -n {namespace}"));
+        let nothing = format!("No fault of {target} was found");
+        let received = self.front.series(|party| self.traffic.received(party));
+        let is_routed = received.iter().any(|one| one.measure == Measure::Routed && one.is_in(window));
+        let known = self.known_seconds(served, &received, &pods);
+        let answer = if !pods.is_empty() && ready == 0 && !sums.is_active() {
+            unknown(format!("{target} has no ready pod, and no requests."), list)
+        } else if pods.iter().any(is_silent) || !self.has_timelines() {
+            // Without figures, any pod of the namespace may be a dependency.
+            let fault = self.faults(&Vec::from_iter(self.facts.pods(namespace)), true, &[]);
+            let fault = fault.map_or(String::new(), |one| format!(" It may depend on this: {}", one.summary));
+            unknown(
+                format!("{nothing}, but the figures of its nodes are missing.{fault}"),
+                kubectl("skep status"),
+            )
+        } else if hangs {
+            let summary =
+                format!("Requests to {target} wait and get no answer. It hangs, unless they are long polls.");
+            let names = Vec::from_iter(pods.iter().map(|pod| pod.name.as_str()));
+            unknown(summary, pods.first().map_or(list, |pod| self.logs(&Party::of(pod), &names)))
+        } else if !pods.iter().any(is_seen) && (sums.timed == 0.0 || !(is_routed || pods.is_empty())) {
+            unknown(format!("{nothing}, but its requests are not counted."), annotate(namespace))
+        } else if let Some(answer) = self.deserted(&received) {
+            answer
+        } else if sums.unknown > 0.5 * sums.count {
+            unknown(format!("{nothing}. It answers in time, but the results cannot be read."), list)
+        } else if known < SLICE {
+            unknown(format!("{nothing}, but no figures of its latest requests exist yet. Ask again."), list)
+        } else {
+            let period = time(known);
+            let limit = if known + SLICE < age(window.end) {
+                " Nothing is known about its requests before that."
+            } else {
+                ""
+            };
+            let idle = if sums.is_active() { "" } else { " It got no requests." };
+            let summary = format!("Nothing was wrong with {target} in the last {period}.{idle}{limit}");
+            Answer { verdict: Verdict::Healthy, summary, ..Answer::default() }
+        };
+        let node = self.only.map(|pod| format!("It is on node {}; --scheduling shows why.", pod.node));
+        answer.with(evidence).with(node)
+    }
+
+    /// The answer for a target that used to get requests, and no longer does.
+    fn deserted(&self, received: &[&Series<'_>]) -> Option<Answer> {
+        let (target, requests) = (self.front.target, self.of_clients());
+        let (namespace, last) = (&target.namespace, 0..6);
+        let connections = received.iter().copied().filter(|one| one.measure == Measure::Connections);
+        let opened = course(connections.clone()).sum(&last);
+        let client = connections.filter(|one| matches!(one.client.party, Party::Workload(..)));
+        let client = client.max_by_key(|one| one.sum(&(0..SLICES)).count as u64).map(|one| &one.client.party);
+        let ask = client.map_or(format!("get pods -n {namespace}"), |client| {
+            format!("skep why workload/{} -n {}", client.name(), client.namespace())
+        });
+        let has_stopped = !requests.sum(&last).is_active() && requests.sum(&(0..SLICES)).is_active();
+        if has_stopped && opened.count - opened.errors >= 5.0 {
+            let summary = format!(
+                "Connections to {target} end before the first call. If they use TLS, check the certificates of both sides."
+            );
+            return Some(unknown(summary, kubectl(&ask)));
+        }
+        let (advice, next) = match target.kind {
+            TargetKind::Ingress | TargetKind::HttpRoute => (
+                "Check its DNS records, its certificate and its clients.",
+                format!("get pods -n {namespace}"),
+            ),
+            _ if received.iter().any(|one| one.measure == Measure::Routed) => {
+                ("Ask about its Ingress or route.", format!("get ingresses -n {namespace}"))
+            }
+            _ => ("Ask about its clients.", ask),
+        };
+        Some(unknown(
+            format!("No fault of {target} was found, but its {}. {advice}", self.stop()?),
+            kubectl(&next),
+        ))
+    }
+
+    /// The requests to the target without probes.
+    pub(super) fn of_clients(&self) -> Course {
+        let received = self.front.series(|party| self.traffic.received(party));
+        let mut all = calls(&without_probes(&received));
+        all.extend(self.front.unrouted(self.traffic));
+        course(all)
+    }
+
+    /// Describes when nearly all requests stopped, if at least 60 are missing since then. If the window has no requests, the time before
+    /// it is searched too.
+    pub(super) fn stop(&self) -> Option<String> {
+        let requests = self.of_clients();
+        let rate = |slices: Range<usize>| requests.sum(&slices).count / age(slices.len());
+        let window = &self.scope.window;
+        let end = if requests.sum(window).is_active() { window.end } else { requests.0.len() };
+        (3..end).find_map(|last| {
+            let (before, since) = (rate(last..last + 12), rate(0..last));
+            let is_edge = rate(last..last + 1) >= 0.5 * before;
+            (is_edge && since <= 0.1 * before && before * age(last.min(12)) >= 60.0).then(|| {
+                format!("requests fell from {before:.1}/s to {since:.1}/s at {}", self.clock(age(last)))
+            })
+        })
+    }
+
+    /// The seconds of the window, from now backwards, in which the agents of the pods ran and requests were counted.
+    fn known_seconds(&self, served: &Requests, received: &[&Series<'_>], pods: &[&Pod]) -> f64 {
+        let window = &self.scope.window;
+        let nodes = self
+            .facts
+            .nodes
+            .iter()
+            .filter(|(name, _)| pods.is_empty() || pods.iter().any(|pod| pod.node == **name));
+        let timelines = nodes.filter_map(|(_, node)| node.history.as_ref()?.as_ref().ok()?.timeline.as_ref());
+        let kept = timelines.map(|timeline| timeline.intervals.first().map_or(0.0, |interval| interval.from));
+        // Connections are always counted. The readings of two nodes may be some slices apart.
+        let connections = course(received.iter().copied().filter(|one| one.measure == Measure::Connections));
+        let is_uncounted = |slice: &usize| {
+            let opened = connections.at(*slice);
+            opened.count > opened.errors
+                && !served.signal.sum(&(slice.saturating_sub(3)..slice + 4)).is_active()
+        };
+        let uncounted = window.clone().find(is_uncounted).map(|slice| age(slice.saturating_sub(3)));
+        kept.chain(uncounted).fold(age(window.end), f64::min)
+    }
+
+    fn has_timelines(&self) -> bool {
+        self.facts
+            .nodes
+            .values()
+            .any(|node| matches!(&node.history, Some(Ok(history)) if history.timeline.is_some()))
+    }
+
+    /// A dependency that fails now, although the target's requests do not.
+    fn failing_dependency(&self) -> Option<String> {
+        let recent = Search { scope: Scope { window: 0..12, baseline: Vec::new() }, ..self.clone() };
+        let reach = self.front.reach(self.facts, self.traffic, 12);
+        let clients = reach.iter().filter(|(party, _)| matches!(party, Party::Workload(..)));
+        let links = clients.flat_map(|(party, _)| recent.links(party));
+        let worst = links
+            .filter(|link| link.is_dead() && link.failed() >= 3.0)
+            .max_by_key(|link| link.failed() as u64)?;
+        Some(format!("Without a visible effect, {}", worst.describe(Symptom::Failing)))
+    }
+
+    pub(super) fn unseen(&self) -> Vec<String> {
+        let (mut unseen, window) = (self.facts.unseen.clone(), &self.scope.window);
+        let reach = self.front.reach(self.facts, self.traffic, window.end);
+        let (mut silent, mut empty, mut short, mut full) =
+            (BTreeMap::<_, Vec<_>>::new(), Vec::new(), Vec::new(), Vec::new());
+        let mut answered = BTreeSet::new();
+        for (name, node) in &self.facts.nodes {
+            match node.history.as_ref().map(|history| history.as_ref().map(|history| &history.timeline)) {
+                None => {}
+                Some(Err(why)) => silent.entry(why).or_default().push(name),
+                Some(Ok(None)) => empty.push(name),
+                Some(Ok(Some(timeline))) => {
+                    answered.insert(name);
+                    let kept = timeline.intervals.first().map_or(0.0, |interval| interval.from);
+                    short.extend((kept + 60.0 < age(window.end)).then_some((kept as u64, name)));
+                    let mut intervals = timeline.intervals.iter();
+                    full.extend(
+                        intervals.any(|one| one.omitted > 0 && one.until < age(window.end)).then_some(name),
+                    );
+                }
+            }
+        }
+        unseen.extend(silent.iter().map(|(why, nodes)| {
+            let noun = if nodes.len() == 1 { "Node" } else { "Nodes" };
+            format!("{noun} {}: {}.", listed(nodes), why.trim().trim_end_matches('.'))
+        }));
+        if !empty.is_empty() {
+            unseen.push(format!("The agent of {} has sent no figures.", listed(empty)));
+        }
+        let pods = Vec::from_iter(
+            reach.iter().flat_map(|(party, _)| self.pods(party)).filter(|pod| pod.is_live() && pod.is_ready),
+        );
+        let is_counted =
+            |pod: &Pod| self.traffic.counted.contains(&(pod.namespace.as_str(), pod.name.as_str()));
+        // An agent needs a moment to notice a new pod.
+        let uncounted = pods.iter().filter(|pod| {
+            answered.contains(&pod.node) && !is_counted(pod) && self.facts.age(pod.changed) > 5.0
+        });
+        let uncounted = BTreeSet::from_iter(uncounted.map(|pod| Party::of(pod)));
+        if let Some(first) = uncounted.first() {
+            unseen.push(format!("The requests of {} are not counted. To count them:", listed(&uncounted)));
+            unseen.push(annotate(first.namespace()));
+        }
+        let is_opaque = |party: &&Party| {
+            let sums = course(calls(&self.traffic.received(party))).sum(window);
+            sums.unknown > 0.5 * sums.count && !uncounted.contains(*party)
+        };
+        let opaque = Vec::from_iter(reach.iter().map(|(party, _)| party).filter(is_opaque));
+        if !opaque.is_empty() {
+            unseen.push(format!(
+                "Calls to {} are encrypted or cannot be read: times are known, errors are not.",
+                listed(opaque)
+            ));
+        }
+        let unasked = pods
+            .iter()
+            .filter(|pod| self.facts.nodes.get(&pod.node).is_some_and(|node| node.history.is_none()));
+        let unasked = BTreeSet::from_iter(unasked.map(|pod| &pod.node));
+        if !unasked.is_empty() {
+            unseen.push(format!(
+                "To limit the work, {} were not asked.",
+                counted(unasked.len() as f64, "more node")
+            ));
+        }
+        if let Some((kept, _)) = short.iter().min() {
+            let nodes = listed(short.iter().map(|(_, name)| name));
+            unseen.push(format!("The figures of {nodes} reach back only {}.", time(*kept as f64)));
+        }
+        if !full.is_empty() {
+            unseen.push(format!("For lack of memory, {} left out the least active clients.", listed(full)));
+        }
+        unseen
+    }
+}

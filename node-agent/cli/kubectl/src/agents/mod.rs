@@ -1,0 +1,195 @@
+//! Requests to the agents of nodes, through the API server.
+
+mod metrics_token;
+
+use crate::agents::metrics_token::with_token;
+use bytes::Bytes;
+use http::{Method, Response};
+use hyper::body::Incoming;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use skep_base::cidr::{self, IpNet};
+use skep_client::net::{LineStream, MAX_RESPONSE, collect, lines};
+use skep_client::{Client as _, Collection, HttpClient, ListOptions};
+use skep_object::json::{list, text, texts};
+use skep_reports::{FlowHistory, LIMITATION_HEADER};
+use std::sync::OnceLock;
+use std::time::Duration;
+
+/// Port for metrics and status of an agent that runs beside a kubelet.
+const PORT_BESIDE_KUBELET: u16 = 10_246;
+
+/// The time that nodes keep, in seconds.
+pub(crate) const HOUR: u32 = 3600;
+
+/// The problem of an answer to [`history`] without a timeline.
+pub(crate) const NO_FIGURES: &str = "its agent has sent no figures; see the agent's log";
+
+/// Time after which a node is given up, if there is another sign that it is lost.
+pub(crate) const PATIENCE: Duration = Duration::from_secs(2);
+
+/// The paths of an agent's [`NodeReport`] and [`FlowHistory`].
+///
+/// [`NodeReport`]: skep_reports::NodeReport
+pub(crate) const STATUS: &str = "/skep/status";
+pub(crate) const FLOWS: &str = "/skep/flows";
+
+/// The warning about what the answers of agents cannot contain, once it was printed.
+pub(crate) static LIMITATION: OnceLock<String> = OnceLock::new();
+
+/// Why an agent has not answered.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Failure {
+    /// The cause and, if there is one, the remedy.
+    pub(crate) message: String,
+    /// Whether the user lacks a permission, so that another attempt is useless.
+    pub(crate) is_forbidden: bool,
+}
+
+impl Failure {
+    pub(crate) fn new(message: impl Into<String>) -> Self {
+        Failure { message: message.into(), is_forbidden: false }
+    }
+}
+
+/// A node of the cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Node {
+    /// Its name.
+    pub(crate) name: String,
+    /// Changes when the node reboots or its readiness changes, which may have silently broken connections to its agent.
+    pub(crate) presence: String,
+    /// Whether it is not Ready because its heartbeats have stopped. A node that reports another problem still answers.
+    pub(crate) is_lost: bool,
+    /// The node's pod CIDRs.
+    pub(crate) pod_ranges: Vec<IpNet>,
+}
+
+impl Node {
+    fn of(name: &str, node: &Value) -> Self {
+        let ready = list(node, "/status/conditions").iter().find(|condition| condition["type"] == "Ready");
+        let since = ready.map_or("", |ready| text(ready, "lastTransitionTime"));
+        Node {
+            name: name.to_owned(),
+            presence: format!("{} {since}", text(node, "/status/nodeInfo/bootID")),
+            is_lost: ready.is_some_and(|ready| ready["status"] == "Unknown"),
+            pod_ranges: texts(node, "/spec/podCIDRs").into_iter().filter_map(cidr::parse).collect(),
+        }
+    }
+}
+
+/// All nodes of the cluster.
+pub(crate) async fn nodes(client: &HttpClient) -> anyhow::Result<Vec<Node>> {
+    let list = client.list(&Collection::core("nodes"), &ListOptions::default()).await;
+    let list = list.map_err(|status| anyhow::anyhow!("cannot list nodes: {}", status.message))?;
+    Ok(list.items.iter().map(|node| Node::of(&node.meta().name, &node.value())).collect())
+}
+
+/// Reads the JSON at a path of the agent, which may have query parameters.
+pub(crate) async fn read<T: DeserializeOwned>(
+    client: &HttpClient,
+    node: &str,
+    path: &str,
+) -> Result<T, Failure> {
+    let work = async {
+        let response = open(client, node, path).await?;
+        collect(response, MAX_RESPONSE).await.map_err(|status| Failure::new(status.message))
+    };
+    let body = in_time(client.timeout(), work).await?;
+    serde_json::from_slice(&body)
+        .map_err(|e| Failure::new(format!("invalid response from the node's agent: {e}")))
+}
+
+/// The failures and figures of a node's last `since` seconds, in intervals of at least `step` seconds.
+pub(crate) async fn history(
+    client: &HttpClient,
+    node: &str,
+    since: u32,
+    step: u32,
+) -> Result<FlowHistory, Failure> {
+    read(client, node, &format!("{FLOWS}?since={since}&step={step}")).await
+}
+
+/// Streams the lines at a path of the agent until the client disconnects.
+pub(crate) async fn follow(client: &HttpClient, node: &str, path: &str) -> Result<LineStream, Failure> {
+    Ok(lines(in_time(client.timeout(), open(client, node, path)).await?.into_body()))
+}
+
+/// The answer, or a failure if it takes longer than the limit.
+pub(crate) async fn in_time<T>(
+    limit: Duration,
+    answer: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, Failure> {
+    tokio::time::timeout(limit, answer).await.unwrap_or_else(|_| Err(late(limit)))
+}
+
+pub(crate) fn late(limit: Duration) -> Failure {
+    Failure::new(format!("no answer within {} s", limit.as_secs_f64()))
+}
+
+/// Requests a path from the kubelet's port. If a kubelet answers there with 404, tries the agent's own port.
+async fn open(client: &HttpClient, node: &str, path: &str) -> Result<Response<Incoming>, Failure> {
+    match get(client, node, path).await {
+        Err(failure) if failure.message.starts_with("404 page not found") => {
+            let own_port = &format!("{node}:{PORT_BESIDE_KUBELET}");
+            let request = |client| async move { get(&client, own_port, path).await };
+            with_token(client, request).await.map_err(|failure| {
+                if failure.is_forbidden {
+                    return failure;
+                }
+                let message = format!(
+                    "cannot reach Skep's agent on this node: {}; install the Helm chart, and set metricsBindAddress to an address that the API \
+                     server can reach",
+                    failure.message.trim()
+                );
+                Failure { message, ..failure }
+            })
+        }
+        response => response.inspect(|response| {
+            if let Some(text) = response.headers().get(LIMITATION_HEADER).and_then(|text| text.to_str().ok())
+            {
+                LIMITATION.get_or_init(|| {
+                    let warning = crate::output::warning(&format!("{text}.")) + "\n";
+                    eprint!("{warning}");
+                    warning
+                });
+            }
+        }),
+    }
+}
+
+/// `target` is the name of a node, with a port if it is not the kubelet's.
+async fn get(client: &HttpClient, target: &str, path: &str) -> Result<Response<Incoming>, Failure> {
+    let proxy = Collection::core("nodes").object(target).sub("proxy").path();
+    let response = client.send(Method::GET, &format!("{proxy}{path}"), "", Bytes::new()).await;
+    response.map_err(|status| Failure { is_forbidden: status.code == 403, message: status.message })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn presence_of_a_node_changes_when_it_was_away() {
+        let node = |boot: &str, since: &str| {
+            let conditions = json!([{"type": "MemoryPressure", "lastTransitionTime": "x"},
+                {"type": "Ready", "lastTransitionTime": since}]);
+            let status = json!({"nodeInfo": {"bootID": boot}, "conditions": conditions});
+            Node::of("n", &json!({"spec": {"podCIDRs": ["10.0.0.0/24", "nonsense"]}, "status": status}))
+        };
+        assert_eq!(node("a", "1"), node("a", "1"));
+        assert_ne!(node("a", "1").presence, node("b", "1").presence);
+        assert_ne!(node("a", "1").presence, node("a", "2").presence);
+        assert_eq!(node("a", "1").pod_ranges.len(), 1);
+        assert_eq!(Node::of("n", &Value::Null).name, "n");
+    }
+
+    #[test]
+    fn only_a_node_without_heartbeats_is_lost() {
+        let is_lost = |status| {
+            Node::of("n", &json!({"status": {"conditions": [{"type": "Ready", "status": status}]}})).is_lost
+        };
+        assert_eq!(["True", "False", "Unknown"].map(is_lost), [false, false, true]);
+    }
+}

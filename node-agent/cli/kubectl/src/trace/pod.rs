@@ -1,0 +1,253 @@
+//! What a Pod object says about a side of the connection. Pure: no clock or I/O.
+
+use jiff::{SignedDuration, Timestamp};
+use serde_json::Value;
+use skep_reports::{Mesh, TraceStep, Workload};
+use std::net::IpAddr;
+
+/// The reason of a container that the kernel has killed for lack of memory.
+const OOM: &str = "OOMKilled";
+/// Time after such a kill in which the next one is likely.
+const RECENT: SignedDuration = SignedDuration::from_mins(10);
+
+/// A pod.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct PodView {
+    pub(super) namespace: String,
+    pub(super) name: String,
+    /// Its UID, which tells its events from those of a predecessor.
+    pub(super) uid: String,
+    /// The node that it runs on; `None` before it is scheduled.
+    pub(super) node: Option<String>,
+    /// Whether it uses the node's network.
+    pub(super) on_host: bool,
+    pub(super) addresses: Vec<IpAddr>,
+    pub(super) node_addresses: Vec<IpAddr>,
+    /// Whether the pod's containers have exited and will not restart, so that its address may belong to another pod.
+    pub(super) has_ended: bool,
+    /// Why it is not Ready; `None` if it is.
+    pub(super) trouble: Option<String>,
+    /// When a container was last killed for lack of memory, and its name.
+    pub(super) killed: Option<(Timestamp, String)>,
+    /// The entries in `ports` of its containers and sidecars.
+    pub(super) ports: Vec<Value>,
+    pub(super) mesh: Option<Mesh>,
+}
+
+impl PodView {
+    /// Reads a Pod.
+    pub(super) fn read(pod: &Value) -> Self {
+        let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+        let ips = |field: &str| {
+            let entries = pod["status"][field].as_array().into_iter().flatten();
+            entries.filter_map(|entry| entry["ip"].as_str()?.parse().ok()).collect()
+        };
+        PodView {
+            namespace: text(&pod["metadata"]["namespace"]),
+            name: text(&pod["metadata"]["name"]),
+            uid: text(&pod["metadata"]["uid"]),
+            node: pod["spec"]["nodeName"].as_str().filter(|node| !node.is_empty()).map(str::to_owned),
+            on_host: pod["spec"]["hostNetwork"] == true,
+            addresses: ips("podIPs"),
+            node_addresses: ips("hostIPs"),
+            has_ended: matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed")),
+            trouble: trouble(pod),
+            killed: containers(pod).filter_map(killed).max(),
+            ports: ports(pod),
+            mesh: Mesh::of(|name| pod["metadata"]["annotations"][name].as_str()),
+        }
+    }
+
+    pub(super) fn key(&self) -> String {
+        format!("{}/{}", self.namespace, self.name)
+    }
+
+    /// Adds the message of a failed probe to the reason why it is not Ready.
+    pub(super) fn add_probe_failure(&mut self, message: &str) {
+        if let (Some(trouble), Some(line)) = (&mut self.trouble, message.lines().next()) {
+            trouble.push_str("; ");
+            trouble.push_str(line);
+        }
+    }
+
+    /// What to do if it is not Ready.
+    pub(super) fn advice(&self) -> String {
+        let advice = format!("`kubectl describe pod -n {} {}` shows the details", self.namespace, self.name);
+        let fails_probe = self.trouble.as_ref().is_some_and(|why| why.contains("probe failed"));
+        if fails_probe && self.mesh == Some(Mesh::AMBIENT) {
+            format!("{advice}; {}", Mesh::AMBIENT_PROBES)
+        } else if self.trouble.as_ref().is_none_or(|why| why.contains(OOM)) && self.killed.is_some() {
+            format!("raise the container's memory limit, or let it use less; {advice}")
+        } else {
+            advice
+        }
+    }
+
+    /// Why the pod may not answer as a server.
+    pub(super) fn doubt(&self, now: Timestamp) -> Option<TraceStep> {
+        let finding = match (&self.trouble, &self.killed) {
+            (Some(why), _) => format!("pod {} is not Ready ({why})", self.key()),
+            (None, Some((at, name))) if now.duration_since(*at) < RECENT => {
+                format!("container {name} of pod {} was {OOM} at {at}", self.key())
+            }
+            _ => return None,
+        };
+        Some(TraceStep::unknown("server", finding, self.advice()))
+    }
+
+    /// The parameter that names it for the agent of its node, which only knows pods with a network of their own.
+    pub(super) fn parameter(&self) -> Option<String> {
+        (!self.on_host).then(|| self.key())
+    }
+}
+
+/// Whether this is the controller of a pod, or the workload above that.
+pub(super) fn belongs_to(pod: &Value, kind: &str, name: &str) -> bool {
+    let meta = &pod["metadata"];
+    let owners = meta["ownerReferences"].as_array().into_iter().flatten();
+    let controller = owners
+        .filter(|owner| owner["controller"] == true)
+        .find_map(|owner| owner["kind"].as_str().zip(owner["name"].as_str()));
+    let hash = meta["labels"]["pod-template-hash"].as_str();
+    controller == Some((kind, name)) || Workload::of_pod("", controller, hash) == Workload { kind, name }
+}
+
+/// The statuses of a pod's containers.
+fn containers(pod: &Value) -> impl Iterator<Item = &Value> {
+    let lists = [&pod["status"]["initContainerStatuses"], &pod["status"]["containerStatuses"]];
+    lists.into_iter().filter_map(Value::as_array).flatten()
+}
+
+/// When a container ended for lack of memory, and its name, if that was its last end.
+fn killed(container: &Value) -> Option<(Timestamp, String)> {
+    let ends = ["state", "lastState"].map(|field| &container[field]["terminated"]);
+    let end = ends.into_iter().find(|end| end.is_object()).filter(|end| end["reason"] == OOM)?;
+    let at = end["finishedAt"].as_str().and_then(|at| at.parse().ok()).unwrap_or_default();
+    Some((at, container["name"].as_str()?.to_owned()))
+}
+
+fn ports(pod: &Value) -> Vec<Value> {
+    let list = |field: &str| pod["spec"][field].as_array().into_iter().flatten();
+    let sidecars = list("initContainers").filter(|container| container["restartPolicy"] == "Always");
+    list("containers").chain(sidecars).filter_map(|one| one["ports"].as_array()).flatten().cloned().collect()
+}
+
+fn condition<'a>(pod: &'a Value, kind: &str) -> Option<&'a Value> {
+    pod["status"]["conditions"].as_array()?.iter().find(|condition| condition["type"] == kind)
+}
+
+/// Why a pod is not Ready.
+fn trouble(pod: &Value) -> Option<String> {
+    if pod["metadata"]["deletionTimestamp"].is_string() {
+        return Some("it is being deleted".to_owned());
+    }
+    if condition(pod, "Ready").is_some_and(|ready| ready["status"] == "True") {
+        return None;
+    }
+    if let Some(scheduled) = condition(pod, "PodScheduled").filter(|scheduled| scheduled["status"] != "True")
+    {
+        let why = scheduled["message"].as_str().unwrap_or("no reason is given");
+        return Some(format!("it is not scheduled: {why}"));
+    }
+    let status = &pod["status"];
+    let stuck = containers(pod).filter(|container| container["ready"] != true).find_map(|container| {
+        let name = container["name"].as_str()?;
+        let state = container["state"].as_object()?;
+        let (kind, details) = state.iter().next()?;
+        let reason = details["reason"].as_str().unwrap_or(kind);
+        let after = if reason != OOM && killed(container).is_some() {
+            format!(" after {OOM}")
+        } else {
+            String::new()
+        };
+        Some(match kind.as_str() {
+            // An init container that has done its work is no reason.
+            "terminated" if details["exitCode"] == 0 => return None,
+            "running" => format!("container {name} runs, but is not ready{after}"),
+            _ => format!("container {name}: {reason}{after}"),
+        })
+    });
+    let phase = status["phase"].as_str().unwrap_or("Pending");
+    Some(stuck.unwrap_or_else(|| format!("its phase is {phase}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    fn pod(status: Value) -> PodView {
+        PodView::read(&json!({
+            "metadata": {"namespace": "shop", "name": "web"}, "spec": {"nodeName": "n1"}, "status": status,
+        }))
+    }
+
+    fn not_ready(state: Value) -> Option<String> {
+        pod(json!({
+            "phase": "Running", "conditions": [{"type": "Ready", "status": "False"}],
+            "initContainerStatuses": [{"name": "setup", "ready": false, "state": {"terminated": {"exitCode": 0}}}],
+            "containerStatuses": [{"name": "web", "ready": false, "state": state}],
+        }))
+        .trouble
+    }
+
+    #[test]
+    fn pods_that_are_not_ready_have_a_reason() {
+        let ready =
+            json!({"podIPs": [{"ip": "10.244.0.5"}], "conditions": [{"type": "Ready", "status": "True"}]});
+        let ready = pod(ready);
+        assert_eq!((ready.trouble, ready.addresses), (None, vec![IpAddr::from([10, 244, 0, 5])]));
+        let waiting = json!({"waiting": {"reason": "CrashLoopBackOff"}});
+        assert_eq!(not_ready(waiting).unwrap(), "container web: CrashLoopBackOff");
+        assert_eq!(not_ready(json!({"running": {}})).unwrap(), "container web runs, but is not ready");
+        let pending =
+            json!({"conditions": [{"type": "PodScheduled", "status": "False", "message": "no node"}]});
+        assert_eq!(pod(pending).trouble.unwrap(), "it is not scheduled: no node");
+        assert_eq!(pod(json!({})).trouble.unwrap(), "its phase is Pending");
+    }
+
+    #[test]
+    fn a_loop_of_kills_for_lack_of_memory_is_named_in_each_phase() {
+        let end =
+            json!({"terminated": {"reason": OOM, "exitCode": 137, "finishedAt": "1970-01-01T00:00:00Z"}});
+        let doubt = |ready: &str, state: &Value, second| {
+            let container = json!({"name": "web", "state": state, "lastState": end});
+            pod(json!({"conditions": [{"type": "Ready", "status": ready}], "containerStatuses": [container]}))
+                .doubt(Timestamp::from_second(second).unwrap())
+        };
+        let (running, waiting) = (json!({"running": {}}), json!({"waiting": {"reason": "CrashLoopBackOff"}}));
+        for (ready, state) in [("False", &waiting), ("False", &end), ("False", &running), ("True", &running)]
+        {
+            let step = doubt(ready, state, 60).unwrap();
+            assert!(step.finding.contains(OOM) && step.remedy.contains("memory limit"), "{step:?}");
+        }
+        assert_eq!(doubt("True", &running, 3600), None);
+    }
+
+    #[test]
+    fn pods_belong_to_their_controller_and_their_workload() {
+        let owner = json!({"controller": true, "kind": "ReplicaSet", "name": "api-5d"});
+        let pod = json!({"metadata": {"labels": {"pod-template-hash": "5d"}, "ownerReferences": [owner]}});
+        let owners = [("Deployment", "api"), ("ReplicaSet", "api-5d"), ("StatefulSet", "api")];
+        assert_eq!(owners.map(|(kind, name)| belongs_to(&pod, kind, name)), [true, true, false]);
+    }
+
+    #[test]
+    fn failed_probes_are_part_of_the_reason() {
+        let mut unready = pod(json!({"phase": "Running"}));
+        unready.add_probe_failure("Readiness probe failed: status 503\nbody");
+        let ambient = PodView { mesh: Some(Mesh::AMBIENT), ..unready.clone() };
+        assert_eq!([&unready, &ambient].map(|pod| pod.advice().contains("169.254.7.127")), [false, true]);
+        assert_eq!(unready.trouble.unwrap(), "its phase is Running; Readiness probe failed: status 503");
+        let mut ready = pod(json!({"conditions": [{"type": "Ready", "status": "True"}]}));
+        ready.add_probe_failure("an old failure");
+        assert_eq!(ready.trouble, None);
+    }
+
+    #[test]
+    fn pods_in_the_network_of_the_node_are_processes_for_its_agent() {
+        let own = pod(json!({}));
+        assert_eq!((own.parameter().as_deref(), own.node.as_deref()), (Some("shop/web"), Some("n1")));
+        assert_eq!(PodView { on_host: true, ..own }.parameter(), None);
+    }
+}
