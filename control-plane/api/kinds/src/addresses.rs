@@ -1,8 +1,7 @@
 //! ServiceCIDRs and IPAddresses: the address ranges of Services and the allocated addresses (KEP-1880).
 
-use super::columns::{age, name};
+use super::columns::{AGE, Field, NAME, joined, string};
 use serde_json::Value;
-use skep_api::table::{self, column};
 use skep_api::{Column, Context, Strategy};
 use skep_object::FieldError;
 use skep_object::names::{dns1123_subdomain, path_segment};
@@ -75,16 +74,16 @@ impl Strategy for ServiceCidr {
         errors.done()
     }
 
-    fn columns(&self) -> Vec<Column> {
-        vec![name(), column("CIDRs", "string", "The address ranges, one per family."), age()]
-    }
-
-    fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let root = At::root(object);
-        let cidrs = root.get("spec").get("cidrs").texts().collect::<Vec<_>>().join(",");
-        vec![table::name(object), cidrs.into(), table::age(object, now)]
+    fn columns(&self) -> &[Column] {
+        CIDR_COLUMNS
     }
 }
+
+const CIDR_COLUMNS: &[Column] = &[
+    NAME,
+    string("CIDRs", "The address ranges, one per family.", Field("/spec/cidrs", |list| joined(list).into())),
+    AGE,
+];
 
 /// IPAddresses.
 #[derive(Debug, Default)]
@@ -129,26 +128,27 @@ impl Strategy for IpAddress {
         errors.done()
     }
 
-    /// Upstream has a cell for the age but no column, so that clients do not show it. Here, it has a column.
-    fn columns(&self) -> Vec<Column> {
-        vec![name(), column("ParentRef", "string", "The object that uses the address."), age()]
+    fn columns(&self) -> &[Column] {
+        ADDRESS_COLUMNS
     }
+}
 
-    fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let root = At::root(object);
-        let spec = root.get("spec");
-        let parent = spec.get("parentRef");
-        let part = |field: &'static str| parent.get(field).text();
-        let shown = if parent.present() {
-            let dot = if part("group").is_empty() { "" } else { "." };
-            let resource = format!("{}{dot}{}", part("resource"), part("group")).to_lowercase();
-            let slash = if part("namespace").is_empty() { "" } else { "/" };
-            format!("{resource}{slash}{}/{}", part("namespace"), part("name"))
-        } else {
-            "<none>".into()
-        };
-        vec![table::name(object), shown.into(), table::age(object, now)]
+/// Upstream has a cell for the age but no column, so that clients do not show it. Here, it has a column.
+const ADDRESS_COLUMNS: &[Column] = &[
+    NAME,
+    string("ParentRef", "The object that uses the address.", Field("/spec/parentRef", parent_cell)),
+    AGE,
+];
+
+fn parent_cell(parent: &At<'_, '_>) -> Value {
+    if !parent.present() {
+        return "<none>".into();
     }
+    let part = |field: &'static str| parent.get(field).text();
+    let dot = if part("group").is_empty() { "" } else { "." };
+    let resource = format!("{}{dot}{}", part("resource"), part("group")).to_lowercase();
+    let slash = if part("namespace").is_empty() { "" } else { "/" };
+    format!("{resource}{slash}{}/{}", part("namespace"), part("name")).into()
 }
 
 #[cfg(test)]

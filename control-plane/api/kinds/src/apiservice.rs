@@ -1,8 +1,7 @@
 //! APIServices: the servers of API group versions (`apiregistration.k8s.io`).
 
-use super::columns::{age, name};
+use super::columns::{AGE, Field, NAME, pair, string};
 use serde_json::{Value, json};
-use skep_api::table::{self, column};
 use skep_api::{Column, Context, Strategy};
 use skep_object::FieldError;
 use skep_object::names::{dns1035_label, dns1123_subdomain, path_segment};
@@ -151,38 +150,29 @@ impl Strategy for ApiService {
         errors.done()
     }
 
-    fn unconditional_update(&self) -> bool {
-        false
+    fn columns(&self) -> &[Column] {
+        COLUMNS
     }
+}
 
-    fn columns(&self) -> Vec<Column> {
-        vec![
-            name(),
-            column("Service", "string", "The reference to the service that hosts this API endpoint."),
-            column("Available", "string", "Whether this service is available."),
-            age(),
-        ]
-    }
+const COLUMNS: &[Column] = &[
+    NAME,
+    string(
+        "Service",
+        "The reference to the service that hosts this API endpoint.",
+        Field("/spec/service", |service| pair(service, "namespace", "name", "Local")),
+    ),
+    string("Available", "Whether this service is available.", Field("/status/conditions", available_cell)),
+    AGE,
+];
 
-    fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let root = At::root(object);
-        let (spec, status) = (root.get("spec"), root.get("status"));
-        let service = spec.get("service");
-        let served = if service.present() {
-            format!("{}/{}", service.get("namespace").text(), service.get("name").text())
-        } else {
-            "Local".into()
-        };
-        let conditions = status.get("conditions");
-        let found = conditions.items().find(|c| c.get("type").text() == "Available");
-        let available =
-            found.map_or("Unknown".to_owned(), |c| match (c.get("status").text(), c.get("reason").text()) {
-                ("True", _) => "True".into(),
-                (state, "") => state.into(),
-                (state, reason) => format!("{state} ({reason})"),
-            });
-        vec![table::name(object), served.into(), available.into(), table::age(object, now)]
-    }
+fn available_cell(conditions: &At<'_, '_>) -> Value {
+    let found = conditions.items().find(|c| c.get("type").text() == "Available");
+    found.map_or("Unknown".into(), |c| match (c.get("status").text(), c.get("reason").text()) {
+        ("True", _) => "True".into(),
+        (state, "") => state.into(),
+        (state, reason) => format!("{state} ({reason})").into(),
+    })
 }
 
 #[cfg(test)]

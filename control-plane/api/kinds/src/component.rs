@@ -1,7 +1,7 @@
 //! ComponentStatuses: the health of control plane components. They are not stored.
 
+use super::columns::{Field, NAME, string};
 use serde_json::{Value, json};
-use skep_api::table::{self, column};
 use skep_api::{Column, Strategy};
 use skep_object::validation::At;
 
@@ -10,29 +10,33 @@ use skep_object::validation::At;
 pub struct ComponentStatus;
 
 impl Strategy for ComponentStatus {
-    fn columns(&self) -> Vec<Column> {
-        vec![
-            super::columns::name(),
-            column("Status", "string", "Status of the component conditions"),
-            column("Message", "string", "Message of the component conditions"),
-            column("Error", "string", "Error of the component conditions"),
-        ]
+    fn columns(&self) -> &[Column] {
+        COLUMNS
     }
+}
 
-    fn cells(&self, object: &Value, _now: jiff::Timestamp) -> Vec<Value> {
-        let root = At::root(object);
-        let conditions = root.get("conditions");
-        let healthy = conditions.items().find(|c| c.get("type").text() == "Healthy");
-        let [status, message, error] = match healthy {
-            None => ["Unknown", "", ""].map(str::to_owned),
-            Some(condition) => {
-                let good = condition.get("status").text() == "True";
-                let text = |field: &'static str| condition.get(field).text().to_owned();
-                [if good { "Healthy" } else { "Unhealthy" }.to_owned(), text("message"), text("error")]
-            }
-        };
-        vec![table::name(object), status.into(), message.into(), error.into()]
+const COLUMNS: &[Column] = &[
+    NAME,
+    string("Status", "Status of the component conditions", Field("conditions", status_cell)),
+    string("Message", "Message of the component conditions", Field("conditions", |c| detail(c, "message"))),
+    string("Error", "Error of the component conditions", Field("conditions", |c| detail(c, "error"))),
+];
+
+/// A field of the condition `Healthy`, if there is such a condition.
+fn health<'v>(conditions: &At<'v, '_>, field: &str) -> Option<&'v str> {
+    conditions.items().find(|c| c.get("type").text() == "Healthy").map(|c| c.get(field).text())
+}
+
+fn status_cell(conditions: &At<'_, '_>) -> Value {
+    match health(conditions, "status") {
+        None => "Unknown".into(),
+        Some("True") => "Healthy".into(),
+        Some(_) => "Unhealthy".into(),
     }
+}
+
+fn detail(conditions: &At<'_, '_>, field: &str) -> Value {
+    health(conditions, field).unwrap_or_default().into()
 }
 
 /// The ComponentStatus of a component, which is unhealthy if there is an error.

@@ -1,11 +1,10 @@
 //! ConfigMaps and Secrets: data by key.
 
-use super::columns::{age, name};
+use super::columns::{AGE, Len, NAME, Text, Whole, string};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::de::IgnoredAny;
 use serde_json::Value;
-use skep_api::table::{self, column};
 use skep_api::{Column, Strategy};
 use skep_object::validation::{At, Errors, same, text};
 use skep_object::{FieldError, Path, token_secret, well_known};
@@ -48,15 +47,16 @@ impl Strategy for ConfigMap {
         errors.done()
     }
 
-    fn columns(&self) -> Vec<Column> {
-        vec![name(), column("Data", "string", "Number of keys."), age()]
+    fn columns(&self) -> &[Column] {
+        CONFIG_MAP_COLUMNS
     }
+}
 
-    fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let root = At::root(object);
-        let count = root.get("data").len() + root.get("binaryData").len();
-        vec![table::name(object), count.into(), table::age(object, now)]
-    }
+const CONFIG_MAP_COLUMNS: &[Column] = &[NAME, string("Data", "Number of keys.", Whole(keys_cell)), AGE];
+
+fn keys_cell(object: &Value) -> Value {
+    let root = At::root(object);
+    (root.get("data").len() + root.get("binaryData").len()).into()
 }
 
 /// Secrets.
@@ -156,25 +156,17 @@ impl Strategy for Secret {
         }
     }
 
-    fn columns(&self) -> Vec<Column> {
-        vec![
-            name(),
-            column("Type", "string", "Type of the data."),
-            column("Data", "string", "Number of keys."),
-            age(),
-        ]
-    }
-
-    fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let root = At::root(object);
-        vec![
-            table::name(object),
-            root.get("type").text().into(),
-            root.get("data").len().into(),
-            table::age(object, now),
-        ]
+    fn columns(&self) -> &[Column] {
+        SECRET_COLUMNS
     }
 }
+
+const SECRET_COLUMNS: &[Column] = &[
+    NAME,
+    string("Type", "Type of the data.", Text("type")),
+    string("Data", "Number of keys.", Len("data")),
+    AGE,
+];
 
 fn check_key(errors: &mut Errors, at: &At<'_, '_>, key: &str) {
     for message in text::config_key(key) {

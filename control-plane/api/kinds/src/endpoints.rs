@@ -1,10 +1,9 @@
 //! Endpoints and EndpointSlices.
 
-use super::columns::{age, name, some_of};
+use super::columns::{AGE, Field, NAME, Text, some_of, string, text_or};
 use super::pod::PROTOCOLS;
 use super::warnings;
 use serde_json::Value;
-use skep_api::table::{self, column};
 use skep_api::{Column, Strategy};
 use skep_object::FieldError;
 use skep_object::names::{dns1123_label, dns1123_subdomain};
@@ -62,36 +61,34 @@ impl Strategy for Endpoints {
         errors.done()
     }
 
-    fn create_on_update(&self) -> bool {
-        true
+    fn columns(&self) -> &[Column] {
+        ENDPOINTS_COLUMNS
     }
+}
 
-    fn columns(&self) -> Vec<Column> {
-        vec![name(), column("Endpoints", "string", "Ready addresses and ports."), age()]
-    }
+const ENDPOINTS_COLUMNS: &[Column] =
+    &[NAME, string("Endpoints", "Ready addresses and ports.", Field("subsets", subsets_cell)), AGE];
 
-    fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let mut list = Vec::new();
-        for subset in At::root(object).get("subsets").items() {
-            let (addresses, ports) = (subset.get("addresses"), subset.get("ports"));
-            let ips: Vec<String> = addresses.items().map(|a| a.get("ip").text().to_owned()).collect();
-            if ports.is_empty() {
-                list.extend(ips);
-                continue;
-            }
-            for port in ports.items().map(|p| p.get("port").int().unwrap_or(0)) {
-                list.extend(ips.iter().map(|ip| match ip.contains(':') {
-                    true => format!("[{ip}]:{port}"),
-                    false => format!("{ip}:{port}"),
-                }));
-            }
+fn subsets_cell(subsets: &At<'_, '_>) -> Value {
+    let mut list = Vec::new();
+    for subset in subsets.items() {
+        let (addresses, ports) = (subset.get("addresses"), subset.get("ports"));
+        let ips: Vec<String> = addresses.items().map(|a| a.get("ip").text().to_owned()).collect();
+        if ports.is_empty() {
+            list.extend(ips);
+            continue;
         }
-        let shown = match At::root(object).get("subsets").is_empty() {
-            true => "<none>".to_owned(),
-            false if list.is_empty() => String::new(),
-            false => some_of(&list),
-        };
-        vec![table::name(object), shown.into(), table::age(object, now)]
+        for port in ports.items().map(|p| p.get("port").int().unwrap_or(0)) {
+            list.extend(ips.iter().map(|ip| match ip.contains(':') {
+                true => format!("[{ip}]:{port}"),
+                false => format!("{ip}:{port}"),
+            }));
+        }
+    }
+    match subsets.is_empty() {
+        true => "<none>".into(),
+        false if list.is_empty() => "".into(),
+        false => some_of(&list).into(),
     }
 }
 
@@ -160,10 +157,6 @@ impl Strategy for EndpointSlice {
         warnings::endpoint_slice(new, old.is_none())
     }
 
-    fn has_generation(&self) -> bool {
-        true
-    }
-
     /// A change of labels increments the generation too, because a label names the Service.
     fn generation_changes(&self, new: &Value, old: &Value) -> bool {
         let labels = "/metadata/labels";
@@ -193,40 +186,35 @@ impl Strategy for EndpointSlice {
         errors.done()
     }
 
-    fn columns(&self) -> Vec<Column> {
-        vec![
-            name(),
-            column("AddressType", "string", "Type of the addresses."),
-            column("Ports", "string", "Ports of the endpoints."),
-            column("Endpoints", "string", "Addresses of the endpoints."),
-            age(),
-        ]
+    fn columns(&self) -> &[Column] {
+        SLICE_COLUMNS
     }
+}
 
-    fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let root = At::root(object);
-        let port = |port: At<'_, '_>| match (port.get("port").int(), port.get("name").value()) {
-            (Some(number), _) => number.to_string(),
-            (None, Some(name)) => name.as_str().unwrap_or_default().to_owned(),
-            (None, None) => "*".to_owned(),
-        };
-        let ports: Vec<String> = root.get("ports").items().map(port).collect();
-        let mut addresses = Vec::new();
-        for endpoint in root.get("endpoints").items() {
-            addresses.extend(endpoint.get("addresses").texts().map(str::to_owned));
-        }
-        let shown = |list: &[String]| match some_of(list) {
-            text if text.is_empty() => "<unset>".to_owned(),
-            text => text,
-        };
-        vec![
-            table::name(object),
-            root.get("addressType").text().into(),
-            shown(&ports).into(),
-            shown(&addresses).into(),
-            table::age(object, now),
-        ]
+const SLICE_COLUMNS: &[Column] = &[
+    NAME,
+    string("AddressType", "Type of the addresses.", Text("addressType")),
+    string("Ports", "Ports of the endpoints.", Field("ports", ports_cell)),
+    string("Endpoints", "Addresses of the endpoints.", Field("endpoints", addresses_cell)),
+    AGE,
+];
+
+fn ports_cell(ports: &At<'_, '_>) -> Value {
+    let port = |port: At<'_, '_>| match (port.get("port").int(), port.get("name").value()) {
+        (Some(number), _) => number.to_string(),
+        (None, Some(name)) => name.as_str().unwrap_or_default().to_owned(),
+        (None, None) => "*".to_owned(),
+    };
+    let ports: Vec<String> = ports.items().map(port).collect();
+    text_or(&some_of(&ports), "<unset>")
+}
+
+fn addresses_cell(endpoints: &At<'_, '_>) -> Value {
+    let mut addresses = Vec::new();
+    for endpoint in endpoints.items() {
+        addresses.extend(endpoint.get("addresses").texts().map(str::to_owned));
     }
+    text_or(&some_of(&addresses), "<unset>")
 }
 
 fn slice_ports(errors: &mut Errors, ports: &At<'_, '_>) {

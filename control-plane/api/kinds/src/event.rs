@@ -144,15 +144,7 @@ impl Strategy for Event {
         errors
     }
 
-    fn create_on_update(&self) -> bool {
-        true
-    }
-
-    fn has_dependents(&self) -> bool {
-        false
-    }
-
-    fn columns(&self) -> Vec<Column> {
+    fn columns(&self) -> &[Column] {
         small::Event.columns()
     }
 

@@ -1,7 +1,8 @@
 //! LimitRanges: limits and defaults for the resources of containers, pods and claims in a namespace.
 
+use super::columns::NAME_AND_CREATION;
 use serde_json::{Map, Value};
-use skep_api::{Context, Strategy};
+use skep_api::{Column, Context, Strategy};
 use skep_object::validation::resources::{container_resource_name, may_overcommit, quantity, resource_name};
 use skep_object::validation::{At, Errors, text};
 use skep_object::{FieldError, Quantity};
@@ -72,17 +73,8 @@ impl Strategy for LimitRange {
         errors.done()
     }
 
-    fn create_on_update(&self) -> bool {
-        true
-    }
-
-    fn columns(&self) -> Vec<skep_api::Column> {
-        vec![super::columns::name(), super::columns::created_at()]
-    }
-
-    fn cells(&self, object: &Value, _now: jiff::Timestamp) -> Vec<Value> {
-        let created = object.pointer("/metadata/creationTimestamp").cloned().unwrap_or_else(|| "".into());
-        vec![skep_api::table::name(object), created]
+    fn columns(&self) -> &[Column] {
+        NAME_AND_CREATION
     }
 }
 

@@ -1,8 +1,9 @@
 //! Resource usage of nodes and pods (`metrics.k8s.io`). It is not stored.
 
+use super::columns::{Raw, Whole, string};
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
-use skep_api::table::{self, column};
+use skep_api::table::Cell;
 use skep_api::{Column, Strategy};
 use skep_object::duration;
 use skep_object::quantity::QuantityFormat;
@@ -72,50 +73,54 @@ pub fn pod_metrics(pod: &Meta, containers: &[(Box<str>, Usage)], now: Timestamp)
     Some(metrics)
 }
 
-/// The columns of metrics-server.
-fn columns() -> Vec<Column> {
-    let with_format =
-        |name, format: &'static str| Column { format: format.into(), ..column(name, "string", "") };
-    vec![
-        column("Name", "string", "Name of the resource"),
-        with_format("cpu", "quantity"),
-        with_format("memory", "quantity"),
-        with_format("Window", "duration"),
-    ]
-}
-
-/// The cells of an object, whose usage is the sum of these.
-fn cells<'a>(object: &Value, usages: impl IntoIterator<Item = &'a Value>) -> Vec<Value> {
-    let (mut cpu, mut memory) = (Quantity::default(), Quantity::default());
-    for usage in usages {
-        for (name, sum) in [("cpu", &mut cpu), ("memory", &mut memory)] {
-            let amount = usage.get(name).and_then(Value::as_str).and_then(|text| Quantity::parse(text).ok());
-            *sum = sum.add(&amount.unwrap_or_default());
-        }
-    }
-    let window = object.get("window").cloned().unwrap_or_else(|| "0s".into());
-    vec![table::name(object), cpu.to_string().into(), memory.to_string().into(), window]
-}
-
 impl Strategy for NodeMetrics {
-    fn columns(&self) -> Vec<Column> {
-        columns()
-    }
-
-    fn cells(&self, object: &Value, _now: Timestamp) -> Vec<Value> {
-        cells(object, object.get("usage"))
+    fn columns(&self) -> &[Column] {
+        NODE_COLUMNS
     }
 }
 
 impl Strategy for PodMetrics {
-    fn columns(&self) -> Vec<Column> {
-        columns()
+    fn columns(&self) -> &[Column] {
+        POD_COLUMNS
     }
+}
 
-    fn cells(&self, object: &Value, _now: Timestamp) -> Vec<Value> {
-        let containers = object.get("containers").and_then(Value::as_array).into_iter().flatten();
-        cells(object, containers.filter_map(|container| container.get("usage")))
+// The columns are those of metrics-server.
+const NODE_COLUMNS: &[Column] = &[
+    RESOURCE_NAME,
+    formatted("cpu", "quantity", Whole(|node| total(node.get("usage"), "cpu"))),
+    formatted("memory", "quantity", Whole(|node| total(node.get("usage"), "memory"))),
+    WINDOW,
+];
+const POD_COLUMNS: &[Column] = &[
+    RESOURCE_NAME,
+    formatted("cpu", "quantity", Whole(|pod| total(usages(pod), "cpu"))),
+    formatted("memory", "quantity", Whole(|pod| total(usages(pod), "memory"))),
+    WINDOW,
+];
+const RESOURCE_NAME: Column = string("Name", "Name of the resource", Raw("/metadata/name"));
+const WINDOW: Column =
+    formatted("Window", "duration", Whole(|o| o.get("window").cloned().unwrap_or_else(|| "0s".into())));
+
+/// A column of strings that has a format and no description.
+const fn formatted(name: &'static str, format: &'static str, cell: Cell) -> Column {
+    Column::new(name, "string", format, "", cell)
+}
+
+/// The usage of each container of a pod.
+fn usages(pod: &Value) -> impl Iterator<Item = &Value> {
+    let containers = pod.get("containers").and_then(Value::as_array).into_iter().flatten();
+    containers.filter_map(|container| container.get("usage"))
+}
+
+/// The sum of one resource in these usages.
+fn total<'a>(usages: impl IntoIterator<Item = &'a Value>, resource: &str) -> Value {
+    let mut sum = Quantity::default();
+    for usage in usages {
+        let amount = usage.get(resource).and_then(Value::as_str).and_then(|text| Quantity::parse(text).ok());
+        sum = sum.add(&amount.unwrap_or_default());
     }
+    sum.to_string().into()
 }
 
 #[cfg(test)]

@@ -1,8 +1,7 @@
 //! StorageVersionMigrations (KEP-4192): requests to write all objects of a resource again, in the current version and encryption.
 
-use crate::columns::name;
+use crate::columns::{NAME, Whole, string};
 use serde_json::Value;
-use skep_api::table::{self, column};
 use skep_api::{Column, Strategy};
 use skep_object::FieldError;
 use skep_object::conditions::is_true;
@@ -63,28 +62,28 @@ impl Strategy for StorageVersionMigration {
         errors.done()
     }
 
-    fn unconditional_update(&self) -> bool {
-        false
+    fn columns(&self) -> &[Column] {
+        COLUMNS
     }
+}
 
-    fn columns(&self) -> Vec<Column> {
-        vec![
-            name(),
-            column("Resource", "string", "The resource that is migrated."),
-            column("Status", "string", "Running, Succeeded or Failed."),
-        ]
-    }
+const COLUMNS: &[Column] = &[
+    NAME,
+    string("Resource", "The resource that is migrated.", Whole(resource_cell)),
+    string("Status", "Running, Succeeded or Failed.", Whole(status_cell)),
+];
 
-    fn cells(&self, object: &Value, _now: jiff::Timestamp) -> Vec<Value> {
-        let resource = match (text(object, "/spec/resource/resource"), text(object, "/spec/resource/group")) {
-            (resource, "") => resource.to_owned(),
-            (resource, group) => format!("{resource}.{group}"),
-        };
-        let holding = list(object, "/status/conditions").iter().filter(|one| one["status"] == "True");
-        let mut kinds = holding.map(|one| text(one, "type"));
-        let state = kinds.rfind(|kind| matches!(*kind, "Running" | "Succeeded" | "Failed"));
-        vec![table::name(object), resource.into(), state.unwrap_or("Unknown").into()]
+fn resource_cell(object: &Value) -> Value {
+    match (text(object, "/spec/resource/resource"), text(object, "/spec/resource/group")) {
+        (resource, "") => resource.into(),
+        (resource, group) => format!("{resource}.{group}").into(),
     }
+}
+
+fn status_cell(object: &Value) -> Value {
+    let holding = list(object, "/status/conditions").iter().filter(|one| one["status"] == "True");
+    let mut kinds = holding.map(|one| text(one, "type"));
+    kinds.rfind(|kind| matches!(*kind, "Running" | "Succeeded" | "Failed")).unwrap_or("Unknown").into()
 }
 
 #[cfg(test)]

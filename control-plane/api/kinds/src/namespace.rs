@@ -1,8 +1,7 @@
 //! Namespaces.
 
-use super::columns::{age, name};
+use super::columns::{AGE, NAME, Raw, string};
 use serde_json::{Value, json};
-use skep_api::table::{self, column};
 use skep_api::{Column, Context, Strategy};
 use skep_object::FieldError;
 use skep_object::names::dns1123_label;
@@ -81,10 +80,6 @@ impl Strategy for Namespace {
         object.pointer("/spec/finalizers").and_then(Value::as_array).is_some_and(|list| !list.is_empty())
     }
 
-    fn returns_deleted(&self) -> bool {
-        true
-    }
-
     fn prepare_delete(&self, object: &mut Value) {
         object["status"]["phase"] = "Terminating".into();
     }
@@ -99,15 +94,13 @@ impl Strategy for Namespace {
         errors.done()
     }
 
-    fn columns(&self) -> Vec<Column> {
-        vec![name(), column("Status", "string", "The status of the namespace"), age()]
-    }
-
-    fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let phase = object.pointer("/status/phase").cloned().unwrap_or_else(|| "".into());
-        vec![table::name(object), phase, table::age(object, now)]
+    fn columns(&self) -> &[Column] {
+        COLUMNS
     }
 }
+
+const COLUMNS: &[Column] =
+    &[NAME, string("Status", "The status of the namespace", Raw("/status/phase")), AGE];
 
 fn finalizer(errors: &mut Errors, at: &At<'_, '_>, name: &str) {
     let invalid = |why: String| FieldError::invalid(at.path(), name.into(), why);

@@ -1,13 +1,12 @@
 //! Nodes.
 
-use super::columns::{age, name};
+use super::columns::{AGE, Field, NAME, Text, TextOr, Whole, string, text_or};
 use super::pod::EFFECTS;
 use super::pod::annotations::as_field;
 use serde_json::{Value, json};
-use skep_api::table::{self, column, wide};
 use skep_api::{Column, Context, Strategy};
-use skep_object::FieldError;
 use skep_object::validation::{At, Errors, resources, text};
+use skep_object::{FieldError, json};
 use std::collections::BTreeSet;
 
 /// Annotations with JSON, from the time before `spec.taints`.
@@ -143,48 +142,48 @@ impl Strategy for Node {
         warnings
     }
 
-    fn columns(&self) -> Vec<Column> {
-        vec![
-            name(),
-            column("Status", "string", "The status of the node"),
-            column("Roles", "string", "The roles of the node"),
-            age(),
-            column("Version", "string", "Version reported by the node agent."),
-            wide("Internal-IP", "string", "Internal address."),
-            wide("External-IP", "string", "External address."),
-            wide("OS-Image", "string", "Operating system of the node."),
-            wide("Kernel-Version", "string", "Kernel of the node, and its architecture."),
-            wide("Container-Runtime", "string", "Container runtime of the node, and its version."),
-        ]
+    fn columns(&self) -> &[Column] {
+        COLUMNS
     }
+}
 
-    fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let root = At::root(object);
-        let status = root.get("status");
-        let info = status.get("nodeInfo");
-        let or = |text: &str, other: &str| if text.is_empty() { other.to_owned() } else { text.to_owned() };
-        let mut kernel = or(info.get("kernelVersion").text(), "<unknown>");
-        let architecture = info.get("architecture").text();
-        if !architecture.is_empty() {
-            kernel = format!("{kernel} ({architecture})");
-        }
-        let address = |kind: &str| -> String {
-            let list = status.get("addresses");
-            let found = list.items().find(|a| a.get("type").text() == kind);
-            found.map_or_else(|| "<none>".into(), |a| a.get("address").text().to_owned())
-        };
-        vec![
-            table::name(object),
-            state(&root).into(),
-            or(&roles(&root), "<none>").into(),
-            table::age(object, now),
-            info.get("kubeletVersion").text().into(),
-            address("InternalIP").into(),
-            address("ExternalIP").into(),
-            or(info.get("osImage").text(), "<unknown>").into(),
-            kernel.into(),
-            or(info.get("containerRuntimeVersion").text(), "<unknown>").into(),
-        ]
+const COLUMNS: &[Column] = &[
+    NAME,
+    string("Status", "The status of the node", Whole(|node| state(&At::root(node)).into())),
+    string("Roles", "The roles of the node", Whole(|node| text_or(&roles(&At::root(node)), "<none>"))),
+    AGE,
+    string("Version", "Version reported by the node agent.", Text("/status/nodeInfo/kubeletVersion")),
+    string("Internal-IP", "Internal address.", Whole(|node| address_cell(node, "InternalIP"))).wide(),
+    string("External-IP", "External address.", Whole(|node| address_cell(node, "ExternalIP"))).wide(),
+    string("OS-Image", "Operating system of the node.", TextOr("/status/nodeInfo/osImage", "<unknown>"))
+        .wide(),
+    string(
+        "Kernel-Version",
+        "Kernel of the node, and its architecture.",
+        Field("/status/nodeInfo", kernel_cell),
+    )
+    .wide(),
+    string(
+        "Container-Runtime",
+        "Container runtime of the node, and its version.",
+        TextOr("/status/nodeInfo/containerRuntimeVersion", "<unknown>"),
+    )
+    .wide(),
+];
+
+fn address_cell(node: &Value, kind: &str) -> Value {
+    let found = json::list(node, "/status/addresses").iter().find(|a| json::text(a, "type") == kind);
+    found.map_or("<none>", |a| json::text(a, "address")).into()
+}
+
+fn kernel_cell(info: &At<'_, '_>) -> Value {
+    let kernel = match info.get("kernelVersion").text() {
+        "" => "<unknown>",
+        version => version,
+    };
+    match info.get("architecture").text() {
+        "" => kernel.into(),
+        architecture => format!("{kernel} ({architecture})").into(),
     }
 }
 

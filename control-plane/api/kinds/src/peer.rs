@@ -1,12 +1,9 @@
 //! What nodes may read of each other's pods (`network.skep.dev`). It is not stored, but served from the Pods.
 
-use super::columns::name;
-use jiff::Timestamp;
+use super::columns::{Field, NAME, Text, of_each, string};
 use serde_json::Value;
-use skep_api::table::{self, column};
 use skep_api::{Column, Stored, Strategy};
 use skep_object::projection::Part::{self, All, Fields};
-use skep_object::validation::At;
 use skep_object::{GroupResource, GroupVersionKind};
 
 /// `network.skep.dev/v1` PodPeers: the labels, addresses and ports of a Pod, below the same paths as there.
@@ -43,22 +40,16 @@ pub(crate) fn stored() -> Stored {
 }
 
 impl Strategy for PodPeer {
-    fn columns(&self) -> Vec<Column> {
-        vec![
-            name(),
-            column("Phase", "string", "Where the pod is in its lifecycle."),
-            column("IPs", "string", "The addresses of the pod."),
-        ]
-    }
-
-    fn cells(&self, object: &Value, _now: Timestamp) -> Vec<Value> {
-        let root = At::root(object);
-        let status = root.get("status");
-        let addresses = status.get("podIPs");
-        let addresses: Vec<&str> = addresses.items().map(|address| address.get("ip").text()).collect();
-        vec![table::name(object), status.get("phase").text().into(), addresses.join(",").into()]
+    fn columns(&self) -> &[Column] {
+        COLUMNS
     }
 }
+
+const COLUMNS: &[Column] = &[
+    NAME,
+    string("Phase", "Where the pod is in its lifecycle.", Text("/status/phase")),
+    string("IPs", "The addresses of the pod.", Field("/status/podIPs", |list| of_each(list, "ip"))),
+];
 
 #[cfg(test)]
 mod tests {

@@ -1,9 +1,8 @@
 //! PodDisruptionBudgets (`pkg/apis/policy`, `pkg/registry/policy`) and their decisions about evictions.
 
-use super::columns::{age, count, name};
+use super::columns::{AGE, Field, Int, NAME, integer, string};
 use super::workload;
 use serde_json::Value;
-use skep_api::table::{self, column};
 use skep_api::{Column, Strategy};
 use skep_object::FieldError;
 use skep_object::validation::{At, Errors, conditions, selector};
@@ -50,43 +49,36 @@ impl Strategy for PodDisruptionBudget {
         errors.done()
     }
 
-    fn has_generation(&self) -> bool {
-        true
+    fn columns(&self) -> &[Column] {
+        COLUMNS
     }
+}
 
-    fn unconditional_update(&self) -> bool {
-        false
-    }
+const COLUMNS: &[Column] = &[
+    NAME,
+    string(
+        "Min Available",
+        "The minimum number of pods that must be available.",
+        Field("/spec/minAvailable", amount_cell),
+    ),
+    string(
+        "Max Unavailable",
+        "The maximum number of pods that may be unavailable.",
+        Field("/spec/maxUnavailable", amount_cell),
+    ),
+    integer(
+        "Allowed Disruptions",
+        "Calculated number of pods that may be disrupted at this time.",
+        Int("/status/disruptionsAllowed"),
+    ),
+    AGE,
+];
 
-    fn columns(&self) -> Vec<Column> {
-        vec![
-            name(),
-            column("Min Available", "string", "The minimum number of pods that must be available."),
-            column("Max Unavailable", "string", "The maximum number of pods that may be unavailable."),
-            column(
-                "Allowed Disruptions",
-                "integer",
-                "Calculated number of pods that may be disrupted at this time.",
-            ),
-            age(),
-        ]
-    }
-
-    fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let root = At::root(object);
-        let (spec, status) = (root.get("spec"), root.get("status"));
-        let amount = |field: &str| match spec.get(field).value() {
-            None => "N/A".to_owned(),
-            Some(Value::String(text)) => text.clone(),
-            Some(other) => other.to_string(),
-        };
-        vec![
-            table::name(object),
-            amount("minAvailable").into(),
-            amount("maxUnavailable").into(),
-            count(&status.get("disruptionsAllowed")),
-            table::age(object, now),
-        ]
+fn amount_cell(amount: &At<'_, '_>) -> Value {
+    match amount.value() {
+        None => "N/A".into(),
+        Some(Value::String(text)) => text.as_str().into(),
+        Some(other) => other.to_string().into(),
     }
 }
 

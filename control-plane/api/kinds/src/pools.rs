@@ -1,11 +1,10 @@
 //! AddressPools and BGPPeers (`network.skep.dev`). Their rules are in [`skep_pools`], since agents need them too.
 
-use super::columns::{age, count, name, some_of};
+use super::columns::{AGE, Field, Int, NAME, Text, boolean, integer, selector_text, some_of, string};
 use serde_json::Value;
-use skep_api::table::{self, column, wide};
 use skep_api::{Column, Strategy};
 use skep_object::FieldError;
-use skep_object::validation::{At, Errors, selector};
+use skep_object::validation::{At, Errors};
 
 /// AddressPools.
 #[derive(Debug, Default)]
@@ -24,43 +23,49 @@ impl Strategy for AddressPool {
         errors.done()
     }
 
-    fn has_generation(&self) -> bool {
-        true
+    fn columns(&self) -> &[Column] {
+        POOL_COLUMNS
     }
+}
 
-    fn columns(&self) -> Vec<Column> {
-        vec![
-            name(),
-            column("Addresses", "string", "The ranges of the pool."),
-            column("Assigned", "integer", "The number of addresses that Services have."),
-            column("Available", "string", "The number of free addresses."),
-            age(),
-            wide("Auto-Assign", "boolean", "Whether Services get addresses without asking for them."),
-            wide("Announce", "string", "How nodes announce the addresses."),
-            nodes(),
-        ]
-    }
+const POOL_COLUMNS: &[Column] = &[
+    NAME,
+    string(
+        "Addresses",
+        "The ranges of the pool.",
+        Field("/spec/addresses", |list| list_cell(list, "<unset>")),
+    ),
+    integer("Assigned", "The number of addresses that Services have.", Int("/status/assigned")),
+    string("Available", "The number of free addresses.", Field("/status/available", available_cell)),
+    AGE,
+    boolean(
+        "Auto-Assign",
+        "Whether Services get addresses without asking for them.",
+        Field("/spec/autoAssign", |on| on.value().cloned().unwrap_or(true.into())),
+    )
+    .wide(),
+    string(
+        "Announce",
+        "How nodes announce the addresses.",
+        Field("/spec/announce", |list| list_cell(list, "Layer2")),
+    )
+    .wide(),
+    NODES,
+];
 
-    fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let root = At::root(object);
-        let (spec, status) = (root.get("spec"), root.get("status"));
-        let list = |field| spec.get(field).texts().map(str::to_owned).collect::<Vec<_>>();
-        let available = match status.get("available").int() {
-            None => "<unknown>".to_owned(),
-            Some(100_000_000..) => ">99999999".to_owned(),
-            Some(number) => number.to_string(),
-        };
-        let announce = list("announce");
-        vec![
-            table::name(object),
-            some_of(&list("addresses")).into(),
-            count(&status.get("assigned")),
-            available.into(),
-            table::age(object, now),
-            spec.get("autoAssign").value().cloned().unwrap_or(true.into()),
-            if announce.is_empty() { "Layer2".into() } else { some_of(&announce).into() },
-            nodes_cell(&spec),
-        ]
+const NODES: Column =
+    string("Node Selector", "Labels of the nodes.", Field("/spec/nodeSelector", selector_text)).wide();
+
+fn list_cell(list: &At<'_, '_>, if_empty: &str) -> Value {
+    let texts: Vec<String> = list.texts().map(str::to_owned).collect();
+    if texts.is_empty() { if_empty.into() } else { some_of(&texts).into() }
+}
+
+fn available_cell(available: &At<'_, '_>) -> Value {
+    match available.int() {
+        None => "<unknown>".into(),
+        Some(100_000_000..) => ">99999999".into(),
+        Some(number) => number.to_string().into(),
     }
 }
 
@@ -73,42 +78,19 @@ impl Strategy for BgpPeer {
         skep_pools::BgpPeer::parse(object).err().unwrap_or_default()
     }
 
-    fn has_generation(&self) -> bool {
-        true
-    }
-
-    fn columns(&self) -> Vec<Column> {
-        vec![
-            name(),
-            column("Address", "string", "The router's address."),
-            column("Peer-AS", "integer", "The router's AS number."),
-            column("Local-AS", "integer", "The AS number of the nodes."),
-            age(),
-            nodes(),
-        ]
-    }
-
-    fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let root = At::root(object);
-        let spec = root.get("spec");
-        vec![
-            table::name(object),
-            spec.get("address").text().into(),
-            count(&spec.get("peerAS")),
-            count(&spec.get("localAS")),
-            table::age(object, now),
-            nodes_cell(&spec),
-        ]
+    fn columns(&self) -> &[Column] {
+        PEER_COLUMNS
     }
 }
 
-fn nodes() -> Column {
-    wide("Node Selector", "string", "Labels of the nodes.")
-}
-
-fn nodes_cell(spec: &At<'_, '_>) -> Value {
-    selector::format(spec.get("nodeSelector").value()).into()
-}
+const PEER_COLUMNS: &[Column] = &[
+    NAME,
+    string("Address", "The router's address.", Text("/spec/address")),
+    integer("Peer-AS", "The router's AS number.", Int("/spec/peerAS")),
+    integer("Local-AS", "The AS number of the nodes.", Int("/spec/localAS")),
+    AGE,
+    NODES,
+];
 
 #[cfg(test)]
 mod tests {

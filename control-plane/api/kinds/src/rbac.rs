@@ -1,8 +1,7 @@
 //! Roles and their bindings.
 
-use super::columns::{age, created_at, name};
+use super::columns::{AGE, Field, NAME, NAME_AND_CREATION, pair, string};
 use serde_json::Value;
-use skep_api::table::{self, column, wide};
 use skep_api::{Column, Strategy};
 use skep_object::FieldError;
 use skep_object::names::{dns1123_subdomain, path_segment};
@@ -77,18 +76,9 @@ impl<const NAMESPACED: bool> Strategy for Roles<NAMESPACED> {
         path_segment(name, prefix)
     }
 
-    fn create_on_update(&self) -> bool {
-        true
-    }
-
     /// Name and creation time: upstream has no age column for roles.
-    fn columns(&self) -> Vec<Column> {
-        vec![name(), created_at()]
-    }
-
-    fn cells(&self, object: &Value, _now: jiff::Timestamp) -> Vec<Value> {
-        let at = object.pointer("/metadata/creationTimestamp").cloned();
-        vec![table::name(object), at.unwrap_or_else(|| "".into())]
+    fn columns(&self) -> &[Column] {
+        NAME_AND_CREATION
     }
 }
 
@@ -156,42 +146,6 @@ fn same_role(new: &Value, old: &Value) -> Vec<FieldError> {
     errors.done()
 }
 
-fn binding_columns(binding_kind: &str) -> Vec<Column> {
-    let subjects = |what: &'static str| Column {
-        description: format!("{what} in the {binding_kind}").into(),
-        ..wide(what, "string", "")
-    };
-    vec![
-        name(),
-        column("Role", "string", "The role that is granted."),
-        age(),
-        subjects("Users"),
-        subjects("Groups"),
-        subjects("ServiceAccounts"),
-    ]
-}
-
-fn binding_cells(object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-    let root = At::root(object);
-    let role = root.get("roleRef");
-    let list = root.get("subjects");
-    let named = |kind: &str| -> Value {
-        let name = |subject: At<'_, '_>| {
-            let (name, namespace) = (subject.get("name").text(), subject.get("namespace").text());
-            if kind == "ServiceAccount" { format!("{namespace}/{name}") } else { name.to_owned() }
-        };
-        list.items().filter(|s| s.get("kind").text() == kind).map(name).collect::<Vec<_>>().join(", ").into()
-    };
-    vec![
-        table::name(object),
-        format!("{}/{}", role.get("kind").text(), role.get("name").text()).into(),
-        table::age(object, now),
-        named("User"),
-        named("Group"),
-        named("ServiceAccount"),
-    ]
-}
-
 impl<const NAMESPACED: bool> Strategy for Binding<NAMESPACED> {
     fn default(&self, object: &mut Value) {
         default_binding(object);
@@ -211,17 +165,41 @@ impl<const NAMESPACED: bool> Strategy for Binding<NAMESPACED> {
         path_segment(name, prefix)
     }
 
-    fn create_on_update(&self) -> bool {
-        true
+    fn columns(&self) -> &[Column] {
+        if NAMESPACED { BINDING_COLUMNS } else { CLUSTER_BINDING_COLUMNS }
     }
+}
 
-    fn columns(&self) -> Vec<Column> {
-        binding_columns(if NAMESPACED { "roleBinding" } else { "clusterRoleBinding" })
-    }
+const BINDING_COLUMNS: &[Column] = &binding_columns(
+    "Users in the roleBinding",
+    "Groups in the roleBinding",
+    "ServiceAccounts in the roleBinding",
+);
+const CLUSTER_BINDING_COLUMNS: &[Column] = &binding_columns(
+    "Users in the clusterRoleBinding",
+    "Groups in the clusterRoleBinding",
+    "ServiceAccounts in the clusterRoleBinding",
+);
 
-    fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        binding_cells(object, now)
-    }
+/// The columns of bindings, with these descriptions of their subjects.
+const fn binding_columns(users: &'static str, groups: &'static str, accounts: &'static str) -> [Column; 6] {
+    [
+        NAME,
+        string("Role", "The role that is granted.", Field("roleRef", |role| pair(role, "kind", "name", "/"))),
+        AGE,
+        string("Users", users, Field("subjects", |list| subjects_cell(list, "User"))).wide(),
+        string("Groups", groups, Field("subjects", |list| subjects_cell(list, "Group"))).wide(),
+        string("ServiceAccounts", accounts, Field("subjects", |list| subjects_cell(list, "ServiceAccount")))
+            .wide(),
+    ]
+}
+
+fn subjects_cell(list: &At<'_, '_>, kind: &str) -> Value {
+    let name = |subject: At<'_, '_>| {
+        let (name, namespace) = (subject.get("name").text(), subject.get("namespace").text());
+        if kind == "ServiceAccount" { format!("{namespace}/{name}") } else { name.to_owned() }
+    };
+    list.items().filter(|s| s.get("kind").text() == kind).map(name).collect::<Vec<_>>().join(", ").into()
 }
 
 #[cfg(test)]

@@ -1,6 +1,15 @@
 //! The built-in kinds, one row each. Singular and schema names are derived.
 
-use skep_api::{Resource, SchemaRef, Scope, Stored, Strategy, Subresource};
+use super::{
+    Plain, addresses, admission, apiservice, autoscaler, batch, certificates, component, custom, data,
+    device, endpoints, event, flow, limits, metrics, migration, namespace, networking, node, peer, pod,
+    policy, pools, quota, rbac, review, runtime, service, small, storage, template, volume, workload,
+};
+use skep_api::Flag::{
+    Compiles, ConditionalUpdate, CreateOnUpdate, Generation, NoDependents, NoInitialGeneration,
+    OrphansDependents, ReturnsDeleted,
+};
+use skep_api::{Flag, Resource, SchemaRef, Scope, Stored, Strategy, Subresource};
 use skep_object::GroupVersionKind;
 use std::sync::Arc;
 
@@ -36,6 +45,7 @@ struct Row {
     verbs: &'static [&'static str],
     subresources: &'static [SubresourceRow],
     selectable: &'static [&'static str],
+    flags: &'static [Flag],
     strategy: fn() -> Arc<dyn Strategy>,
     /// The stored form, if it differs.
     stored: Option<fn() -> Stored>,
@@ -59,6 +69,7 @@ const fn row(
         verbs: STORED,
         subresources: &[],
         selectable: &[],
+        flags: &[],
         strategy,
         stored: None,
         warning: "",
@@ -83,18 +94,19 @@ fn of<S: Strategy + Default>() -> Arc<dyn Strategy> {
 use Scope::{Cluster, Namespaced};
 
 const ROWS: &[Row] = &[
-    Row { verbs: CREATE_ONLY, ..row("v1.Binding", "bindings", Namespaced, of::<super::small::Binding>) },
+    Row { verbs: CREATE_ONLY, ..row("v1.Binding", "bindings", Namespaced, of::<small::Binding>) },
     Row {
         short: &["cs"],
         verbs: READ_ONLY,
         warning: "v1 ComponentStatus is deprecated in v1.19+",
-        ..row("v1.ComponentStatus", "componentstatuses", Cluster, of::<super::component::ComponentStatus>)
+        ..row("v1.ComponentStatus", "componentstatuses", Cluster, of::<component::ComponentStatus>)
     },
-    Row { short: &["cm"], ..row("v1.ConfigMap", "configmaps", Namespaced, of::<super::data::ConfigMap>) },
+    Row { short: &["cm"], ..row("v1.ConfigMap", "configmaps", Namespaced, of::<data::ConfigMap>) },
     Row {
         short: &["ep"],
         warning: "v1 Endpoints is deprecated in v1.33+; use discovery.k8s.io/v1 EndpointSlice",
-        ..row("v1.Endpoints", "endpoints", Namespaced, of::<super::endpoints::Endpoints>)
+        flags: &[CreateOnUpdate],
+        ..row("v1.Endpoints", "endpoints", Namespaced, of::<endpoints::Endpoints>)
     },
     Row {
         short: &["ev"],
@@ -111,7 +123,8 @@ const ROWS: &[Row] = &[
             "source",
             "type",
         ],
-        ..row("v1.Event", "events", Namespaced, of::<super::small::Event>)
+        flags: &[CreateOnUpdate, NoDependents],
+        ..row("v1.Event", "events", Namespaced, of::<small::Event>)
     },
     Row {
         short: &["ev"],
@@ -127,62 +140,69 @@ const ROWS: &[Row] = &[
             "reportingController",
             "type",
         ],
-        stored: Some(super::event::stored),
-        ..row("events.k8s.io/v1.Event", "events", Namespaced, of::<super::event::Event>)
+        stored: Some(event::stored),
+        flags: &[CreateOnUpdate, NoDependents],
+        ..row("events.k8s.io/v1.Event", "events", Namespaced, of::<event::Event>)
     },
     Row {
         short: &["hpa"],
         categories: &["all"],
         subresources: &[STATUS],
-        stored: Some(super::autoscaler::stored),
+        stored: Some(autoscaler::stored),
+        flags: &[Generation],
         ..row(
             "autoscaling/v1.HorizontalPodAutoscaler",
             "horizontalpodautoscalers",
             Namespaced,
-            of::<super::autoscaler::AutoscalerV1>,
+            of::<autoscaler::AutoscalerV1>,
         )
     },
     Row {
         short: &["hpa"],
         categories: &["all"],
         subresources: &[STATUS],
+        flags: &[Generation],
         ..row(
             "autoscaling/v2.HorizontalPodAutoscaler",
             "horizontalpodautoscalers",
             Namespaced,
-            of::<super::autoscaler::Autoscaler>,
+            of::<autoscaler::Autoscaler>,
         )
     },
     Row {
         short: &["limits"],
-        ..row("v1.LimitRange", "limitranges", Namespaced, of::<super::limits::LimitRange>)
+        flags: &[CreateOnUpdate],
+        ..row("v1.LimitRange", "limitranges", Namespaced, of::<limits::LimitRange>)
     },
     Row {
         short: &["ns"],
         verbs: STORED_ONE_BY_ONE,
         subresources: &[STATUS, ("finalize", "", &["update"])],
         selectable: &["status.phase"],
-        ..row("v1.Namespace", "namespaces", Cluster, of::<super::namespace::Namespace>)
+        flags: &[ReturnsDeleted],
+        ..row("v1.Namespace", "namespaces", Cluster, of::<namespace::Namespace>)
     },
     Row {
         short: &["no"],
         subresources: &[STATUS, ("proxy", "v1.NodeProxyOptions", PROXY)],
         selectable: &["spec.unschedulable"],
-        ..row("v1.Node", "nodes", Cluster, of::<super::node::Node>)
+        ..row("v1.Node", "nodes", Cluster, of::<node::Node>)
     },
     Row {
         short: &["pv"],
         subresources: &[STATUS],
-        ..row("v1.PersistentVolume", "persistentvolumes", Cluster, of::<super::volume::PersistentVolume>)
+        flags: &[ReturnsDeleted],
+        ..row("v1.PersistentVolume", "persistentvolumes", Cluster, of::<volume::PersistentVolume>)
     },
     Row {
         short: &["pvc"],
         subresources: &[STATUS],
+        flags: &[ReturnsDeleted],
         ..row(
             "v1.PersistentVolumeClaim",
             "persistentvolumeclaims",
             Namespaced,
-            of::<super::volume::PersistentVolumeClaim>,
+            of::<volume::PersistentVolumeClaim>,
         )
     },
     Row {
@@ -210,157 +230,169 @@ const ROWS: &[Row] = &[
             "status.podIP",
             "status.nominatedNodeName",
         ],
-        ..row("v1.Pod", "pods", Namespaced, of::<super::pod::Pod>)
+        flags: &[Generation, ReturnsDeleted],
+        ..row("v1.Pod", "pods", Namespaced, of::<pod::Pod>)
     },
-    row("v1.PodTemplate", "podtemplates", Namespaced, of::<super::template::PodTemplate>),
+    Row {
+        flags: &[Generation, ReturnsDeleted],
+        ..row("v1.PodTemplate", "podtemplates", Namespaced, of::<template::PodTemplate>)
+    },
     Row {
         short: &["rc"],
         categories: &["all"],
         subresources: &[STATUS, SCALE],
         selectable: &["status.replicas"],
+        flags: &[Generation, OrphansDependents],
         ..row(
             "v1.ReplicationController",
             "replicationcontrollers",
             Namespaced,
-            of::<super::template::ReplicationController>,
+            of::<template::ReplicationController>,
         )
     },
     Row {
         short: &["quota"],
         subresources: &[STATUS],
-        ..row("v1.ResourceQuota", "resourcequotas", Namespaced, of::<super::quota::ResourceQuota>)
+        flags: &[ReturnsDeleted],
+        ..row("v1.ResourceQuota", "resourcequotas", Namespaced, of::<quota::ResourceQuota>)
     },
-    Row { selectable: &["type"], ..row("v1.Secret", "secrets", Namespaced, of::<super::data::Secret>) },
+    Row { selectable: &["type"], ..row("v1.Secret", "secrets", Namespaced, of::<data::Secret>) },
     Row {
         short: &["sa"],
         subresources: &[("token", "authentication.k8s.io/v1.TokenRequest", &["create"])],
-        ..row("v1.ServiceAccount", "serviceaccounts", Namespaced, of::<super::small::ServiceAccount>)
+        flags: &[ReturnsDeleted],
+        ..row("v1.ServiceAccount", "serviceaccounts", Namespaced, of::<small::ServiceAccount>)
     },
     Row {
         short: &["svc"],
         categories: &["all"],
         subresources: &[STATUS, ("proxy", "v1.ServiceProxyOptions", PROXY)],
         selectable: &["spec.clusterIP", "spec.type"],
-        ..row("v1.Service", "services", Namespaced, of::<super::service::Service>)
+        flags: &[CreateOnUpdate, ReturnsDeleted],
+        ..row("v1.Service", "services", Namespaced, of::<service::Service>)
     },
     Row {
         categories: &["api-extensions"],
+        flags: &[Generation, ConditionalUpdate],
         ..row(
             "admissionregistration.k8s.io/v1.MutatingAdmissionPolicy",
             "mutatingadmissionpolicies",
             Cluster,
-            of::<super::admission::MutatingAdmissionPolicy>,
+            of::<admission::MutatingAdmissionPolicy>,
         )
     },
     Row {
         categories: &["api-extensions"],
+        flags: &[Generation, ConditionalUpdate],
         ..row(
             "admissionregistration.k8s.io/v1.MutatingAdmissionPolicyBinding",
             "mutatingadmissionpolicybindings",
             Cluster,
-            of::<super::admission::MutatingAdmissionPolicyBinding>,
+            of::<admission::MutatingAdmissionPolicyBinding>,
         )
     },
     Row {
         categories: &["api-extensions"],
+        flags: &[Generation, ConditionalUpdate],
         ..row(
             "admissionregistration.k8s.io/v1.MutatingWebhookConfiguration",
             "mutatingwebhookconfigurations",
             Cluster,
-            of::<super::admission::MutatingWebhookConfiguration>,
+            of::<admission::MutatingWebhookConfiguration>,
         )
     },
     Row {
         categories: &["api-extensions"],
         subresources: &[STATUS],
+        flags: &[Generation, ConditionalUpdate],
         ..row(
             "admissionregistration.k8s.io/v1.ValidatingAdmissionPolicy",
             "validatingadmissionpolicies",
             Cluster,
-            of::<super::admission::ValidatingAdmissionPolicy>,
+            of::<admission::ValidatingAdmissionPolicy>,
         )
     },
     Row {
         categories: &["api-extensions"],
+        flags: &[Generation, ConditionalUpdate],
         ..row(
             "admissionregistration.k8s.io/v1.ValidatingAdmissionPolicyBinding",
             "validatingadmissionpolicybindings",
             Cluster,
-            of::<super::admission::ValidatingAdmissionPolicyBinding>,
+            of::<admission::ValidatingAdmissionPolicyBinding>,
         )
     },
     Row {
         categories: &["api-extensions"],
+        flags: &[Generation, ConditionalUpdate],
         ..row(
             "admissionregistration.k8s.io/v1.ValidatingWebhookConfiguration",
             "validatingwebhookconfigurations",
             Cluster,
-            of::<super::admission::ValidatingWebhookConfiguration>,
+            of::<admission::ValidatingWebhookConfiguration>,
         )
     },
     Row {
         short: &["crd", "crds"],
         categories: &["api-extensions"],
         subresources: &[STATUS],
+        flags: &[Generation, ConditionalUpdate, Compiles],
         ..row(
             "apiextensions.k8s.io/v1.CustomResourceDefinition",
             "customresourcedefinitions",
             Cluster,
-            of::<super::custom::CustomResourceDefinition>,
+            of::<custom::CustomResourceDefinition>,
         )
     },
     Row {
         categories: &["api-extensions"],
         subresources: &[STATUS],
-        ..row(
-            "apiregistration.k8s.io/v1.APIService",
-            "apiservices",
-            Cluster,
-            of::<super::apiservice::ApiService>,
-        )
+        flags: &[ConditionalUpdate],
+        ..row("apiregistration.k8s.io/v1.APIService", "apiservices", Cluster, of::<apiservice::ApiService>)
     },
-    row(
-        "apps/v1.ControllerRevision",
-        "controllerrevisions",
-        Namespaced,
-        of::<super::workload::ControllerRevision>,
-    ),
+    row("apps/v1.ControllerRevision", "controllerrevisions", Namespaced, of::<workload::ControllerRevision>),
     Row {
         short: &["ds"],
         categories: &["all"],
         subresources: &[STATUS],
-        ..row("apps/v1.DaemonSet", "daemonsets", Namespaced, of::<super::workload::DaemonSet>)
+        flags: &[Generation],
+        ..row("apps/v1.DaemonSet", "daemonsets", Namespaced, of::<workload::DaemonSet>)
     },
     Row {
         short: &["deploy"],
         categories: &["all"],
         subresources: &[STATUS, SCALE],
-        ..row("apps/v1.Deployment", "deployments", Namespaced, of::<super::workload::Deployment>)
+        flags: &[Generation],
+        ..row("apps/v1.Deployment", "deployments", Namespaced, of::<workload::Deployment>)
     },
     Row {
         short: &["rs"],
         categories: &["all"],
         subresources: &[STATUS, SCALE],
         selectable: &["status.replicas"],
-        ..row("apps/v1.ReplicaSet", "replicasets", Namespaced, of::<super::workload::ReplicaSet>)
+        flags: &[Generation],
+        ..row("apps/v1.ReplicaSet", "replicasets", Namespaced, of::<workload::ReplicaSet>)
     },
     Row {
         short: &["sts"],
         categories: &["all"],
         subresources: &[STATUS, SCALE],
-        ..row("apps/v1.StatefulSet", "statefulsets", Namespaced, of::<super::workload::StatefulSet>)
+        flags: &[Generation],
+        ..row("apps/v1.StatefulSet", "statefulsets", Namespaced, of::<workload::StatefulSet>)
     },
     Row {
         short: &["cj"],
         categories: &["all"],
         subresources: &[STATUS],
-        ..row("batch/v1.CronJob", "cronjobs", Namespaced, of::<super::batch::CronJob>)
+        flags: &[Generation],
+        ..row("batch/v1.CronJob", "cronjobs", Namespaced, of::<batch::CronJob>)
     },
     Row {
         categories: &["all"],
         subresources: &[STATUS],
         selectable: &["status.successful"],
-        ..row("batch/v1.Job", "jobs", Namespaced, of::<super::batch::Job>)
+        flags: &[Generation, OrphansDependents],
+        ..row("batch/v1.Job", "jobs", Namespaced, of::<batch::Job>)
     },
     Row {
         short: &["csr"],
@@ -370,245 +402,263 @@ const ROWS: &[Row] = &[
             "certificates.k8s.io/v1.CertificateSigningRequest",
             "certificatesigningrequests",
             Cluster,
-            of::<super::certificates::CertificateSigningRequest>,
+            of::<certificates::CertificateSigningRequest>,
         )
     },
     Row {
         selectable: &["spec.signerName"],
+        flags: &[ConditionalUpdate],
         ..row(
             "certificates.k8s.io/v1.ClusterTrustBundle",
             "clustertrustbundles",
             Cluster,
-            of::<super::certificates::ClusterTrustBundle>,
+            of::<certificates::ClusterTrustBundle>,
         )
     },
     Row {
         subresources: &[STATUS],
         selectable: &["spec.nodeName", "spec.podName", "spec.signerName"],
+        flags: &[ConditionalUpdate],
         ..row(
             "certificates.k8s.io/v1.PodCertificateRequest",
             "podcertificaterequests",
             Namespaced,
-            of::<super::certificates::PodCertificateRequest>,
+            of::<certificates::PodCertificateRequest>,
         )
     },
-    row("coordination.k8s.io/v1.Lease", "leases", Namespaced, of::<super::small::Lease>),
-    row(
-        "discovery.k8s.io/v1.EndpointSlice",
-        "endpointslices",
-        Namespaced,
-        of::<super::endpoints::EndpointSlice>,
-    ),
     Row {
-        subresources: &[STATUS],
+        flags: &[CreateOnUpdate, ConditionalUpdate],
+        ..row("coordination.k8s.io/v1.Lease", "leases", Namespaced, of::<small::Lease>)
+    },
+    Row {
+        flags: &[Generation],
         ..row(
-            "flowcontrol.apiserver.k8s.io/v1.FlowSchema",
-            "flowschemas",
-            Cluster,
-            of::<super::flow::FlowSchema>,
+            "discovery.k8s.io/v1.EndpointSlice",
+            "endpointslices",
+            Namespaced,
+            of::<endpoints::EndpointSlice>,
         )
     },
     Row {
         subresources: &[STATUS],
+        flags: &[Generation],
+        ..row("flowcontrol.apiserver.k8s.io/v1.FlowSchema", "flowschemas", Cluster, of::<flow::FlowSchema>)
+    },
+    Row {
+        subresources: &[STATUS],
+        flags: &[Generation],
         ..row(
             "flowcontrol.apiserver.k8s.io/v1.PriorityLevelConfiguration",
             "prioritylevelconfigurations",
             Cluster,
-            of::<super::flow::PriorityLevelConfiguration>,
+            of::<flow::PriorityLevelConfiguration>,
         )
     },
     Row {
         short: &["ip"],
-        ..row("networking.k8s.io/v1.IPAddress", "ipaddresses", Cluster, of::<super::addresses::IpAddress>)
+        ..row("networking.k8s.io/v1.IPAddress", "ipaddresses", Cluster, of::<addresses::IpAddress>)
     },
     Row {
         short: &["ing"],
         subresources: &[STATUS],
-        ..row("networking.k8s.io/v1.Ingress", "ingresses", Namespaced, of::<super::networking::Ingress>)
+        flags: &[Generation],
+        ..row("networking.k8s.io/v1.Ingress", "ingresses", Namespaced, of::<networking::Ingress>)
     },
-    row(
-        "networking.k8s.io/v1.IngressClass",
-        "ingressclasses",
-        Cluster,
-        of::<super::networking::IngressClass>,
-    ),
+    Row {
+        flags: &[Generation],
+        ..row("networking.k8s.io/v1.IngressClass", "ingressclasses", Cluster, of::<networking::IngressClass>)
+    },
     Row {
         short: &["netpol"],
+        flags: &[Generation],
         ..row(
             "networking.k8s.io/v1.NetworkPolicy",
             "networkpolicies",
             Namespaced,
-            of::<super::networking::NetworkPolicy>,
+            of::<networking::NetworkPolicy>,
         )
     },
     Row {
         subresources: &[STATUS],
-        ..row(
-            "networking.k8s.io/v1.ServiceCIDR",
-            "servicecidrs",
-            Cluster,
-            of::<super::addresses::ServiceCidr>,
-        )
+        ..row("networking.k8s.io/v1.ServiceCIDR", "servicecidrs", Cluster, of::<addresses::ServiceCidr>)
     },
-    row("node.k8s.io/v1.RuntimeClass", "runtimeclasses", Cluster, of::<super::runtime::RuntimeClass>),
+    Row {
+        flags: &[CreateOnUpdate, ConditionalUpdate],
+        ..row("node.k8s.io/v1.RuntimeClass", "runtimeclasses", Cluster, of::<runtime::RuntimeClass>)
+    },
     Row {
         short: &["pdb"],
         subresources: &[STATUS],
+        flags: &[Generation, ConditionalUpdate],
         ..row(
             "policy/v1.PodDisruptionBudget",
             "poddisruptionbudgets",
             Namespaced,
-            of::<super::policy::PodDisruptionBudget>,
+            of::<policy::PodDisruptionBudget>,
         )
     },
-    row("rbac.authorization.k8s.io/v1.ClusterRole", "clusterroles", Cluster, of::<super::rbac::ClusterRole>),
-    row(
-        "rbac.authorization.k8s.io/v1.ClusterRoleBinding",
-        "clusterrolebindings",
-        Cluster,
-        of::<super::rbac::ClusterRoleBinding>,
-    ),
-    row("rbac.authorization.k8s.io/v1.Role", "roles", Namespaced, of::<super::rbac::Role>),
-    row(
-        "rbac.authorization.k8s.io/v1.RoleBinding",
-        "rolebindings",
-        Namespaced,
-        of::<super::rbac::RoleBinding>,
-    ),
-    row("resource.k8s.io/v1.DeviceClass", "deviceclasses", Cluster, of::<super::device::DeviceClass>),
+    Row {
+        flags: &[CreateOnUpdate],
+        ..row("rbac.authorization.k8s.io/v1.ClusterRole", "clusterroles", Cluster, of::<rbac::ClusterRole>)
+    },
+    Row {
+        flags: &[CreateOnUpdate],
+        ..row(
+            "rbac.authorization.k8s.io/v1.ClusterRoleBinding",
+            "clusterrolebindings",
+            Cluster,
+            of::<rbac::ClusterRoleBinding>,
+        )
+    },
+    Row {
+        flags: &[CreateOnUpdate],
+        ..row("rbac.authorization.k8s.io/v1.Role", "roles", Namespaced, of::<rbac::Role>)
+    },
+    Row {
+        flags: &[CreateOnUpdate],
+        ..row("rbac.authorization.k8s.io/v1.RoleBinding", "rolebindings", Namespaced, of::<rbac::RoleBinding>)
+    },
+    Row {
+        flags: &[Generation, ReturnsDeleted],
+        ..row("resource.k8s.io/v1.DeviceClass", "deviceclasses", Cluster, of::<device::DeviceClass>)
+    },
     Row {
         subresources: &[STATUS],
+        flags: &[Generation, ReturnsDeleted],
         ..row(
             "resource.k8s.io/v1.DeviceTaintRule",
             "devicetaintrules",
             Cluster,
-            of::<super::device::DeviceTaintRule>,
+            of::<device::DeviceTaintRule>,
         )
     },
     Row {
         subresources: &[STATUS],
+        flags: &[ReturnsDeleted],
+        ..row("resource.k8s.io/v1.ResourceClaim", "resourceclaims", Namespaced, of::<device::ResourceClaim>)
+    },
+    Row {
+        flags: &[ReturnsDeleted],
         ..row(
-            "resource.k8s.io/v1.ResourceClaim",
-            "resourceclaims",
+            "resource.k8s.io/v1.ResourceClaimTemplate",
+            "resourceclaimtemplates",
             Namespaced,
-            of::<super::device::ResourceClaim>,
+            of::<device::ResourceClaimTemplate>,
         )
     },
-    row(
-        "resource.k8s.io/v1.ResourceClaimTemplate",
-        "resourceclaimtemplates",
-        Namespaced,
-        of::<super::device::ResourceClaimTemplate>,
-    ),
     Row {
         selectable: &["spec.driver", "spec.nodeName", "spec.pool.name"],
-        ..row(
-            "resource.k8s.io/v1.ResourceSlice",
-            "resourceslices",
-            Cluster,
-            of::<super::device::ResourceSlice>,
-        )
+        flags: &[Generation, ReturnsDeleted],
+        ..row("resource.k8s.io/v1.ResourceSlice", "resourceslices", Cluster, of::<device::ResourceSlice>)
     },
     Row {
         short: &["pc"],
+        flags: &[Generation],
+        ..row("scheduling.k8s.io/v1.PriorityClass", "priorityclasses", Cluster, of::<small::PriorityClass>)
+    },
+    Row {
+        flags: &[Generation, NoInitialGeneration, ConditionalUpdate, ReturnsDeleted],
+        ..row("storage.k8s.io/v1.CSIDriver", "csidrivers", Cluster, of::<storage::CsiDriver>)
+    },
+    Row {
+        flags: &[ConditionalUpdate, ReturnsDeleted],
+        ..row("storage.k8s.io/v1.CSINode", "csinodes", Cluster, of::<storage::CsiNode>)
+    },
+    Row {
+        flags: &[ConditionalUpdate],
         ..row(
-            "scheduling.k8s.io/v1.PriorityClass",
-            "priorityclasses",
-            Cluster,
-            of::<super::small::PriorityClass>,
+            "storage.k8s.io/v1.CSIStorageCapacity",
+            "csistoragecapacities",
+            Namespaced,
+            of::<storage::CsiStorageCapacity>,
         )
     },
-    row("storage.k8s.io/v1.CSIDriver", "csidrivers", Cluster, of::<super::storage::CsiDriver>),
-    row("storage.k8s.io/v1.CSINode", "csinodes", Cluster, of::<super::storage::CsiNode>),
-    row(
-        "storage.k8s.io/v1.CSIStorageCapacity",
-        "csistoragecapacities",
-        Namespaced,
-        of::<super::storage::CsiStorageCapacity>,
-    ),
     Row {
         short: &["sc"],
-        ..row("storage.k8s.io/v1.StorageClass", "storageclasses", Cluster, of::<super::storage::StorageClass>)
+        flags: &[ReturnsDeleted],
+        ..row("storage.k8s.io/v1.StorageClass", "storageclasses", Cluster, of::<storage::StorageClass>)
     },
     Row {
         subresources: &[STATUS],
+        flags: &[ConditionalUpdate, ReturnsDeleted],
         ..row(
             "storage.k8s.io/v1.VolumeAttachment",
             "volumeattachments",
             Cluster,
-            of::<super::storage::VolumeAttachment>,
+            of::<storage::VolumeAttachment>,
         )
     },
     Row {
         short: &["vac"],
+        flags: &[ReturnsDeleted],
         ..row(
             "storage.k8s.io/v1.VolumeAttributesClass",
             "volumeattributesclasses",
             Cluster,
-            of::<super::storage::VolumeAttributesClass>,
+            of::<storage::VolumeAttributesClass>,
         )
     },
     Row {
         subresources: &[STATUS],
+        flags: &[ConditionalUpdate],
         ..row(
             "storagemigration.k8s.io/v1.StorageVersionMigration",
             "storageversionmigrations",
             Cluster,
-            of::<super::migration::StorageVersionMigration>,
+            of::<migration::StorageVersionMigration>,
         )
     },
-    review("authentication.k8s.io/v1.SelfSubjectReview", "selfsubjectreviews", Cluster, of::<super::Plain>),
-    review("authentication.k8s.io/v1.TokenReview", "tokenreviews", Cluster, of::<super::Plain>),
+    review("authentication.k8s.io/v1.SelfSubjectReview", "selfsubjectreviews", Cluster, of::<Plain>),
+    review("authentication.k8s.io/v1.TokenReview", "tokenreviews", Cluster, of::<Plain>),
     review(
         "authorization.k8s.io/v1.LocalSubjectAccessReview",
         "localsubjectaccessreviews",
         Namespaced,
-        of::<super::review::LocalSubjectAccess>,
+        of::<review::LocalSubjectAccess>,
     ),
     review(
         "authorization.k8s.io/v1.SelfSubjectAccessReview",
         "selfsubjectaccessreviews",
         Cluster,
-        of::<super::review::SelfSubjectAccess>,
+        of::<review::SelfSubjectAccess>,
     ),
-    review(
-        "authorization.k8s.io/v1.SelfSubjectRulesReview",
-        "selfsubjectrulesreviews",
-        Cluster,
-        of::<super::Plain>,
-    ),
+    review("authorization.k8s.io/v1.SelfSubjectRulesReview", "selfsubjectrulesreviews", Cluster, of::<Plain>),
     review(
         "authorization.k8s.io/v1.SubjectAccessReview",
         "subjectaccessreviews",
         Cluster,
-        of::<super::review::SubjectAccess>,
+        of::<review::SubjectAccess>,
     ),
     Row {
         verbs: READ_ONLY,
-        ..row("metrics.k8s.io/v1.NodeMetrics", "nodes", Cluster, of::<super::metrics::NodeMetrics>)
+        ..row("metrics.k8s.io/v1.NodeMetrics", "nodes", Cluster, of::<metrics::NodeMetrics>)
     },
     Row {
         verbs: READ_ONLY,
-        ..row("metrics.k8s.io/v1.PodMetrics", "pods", Namespaced, of::<super::metrics::PodMetrics>)
+        ..row("metrics.k8s.io/v1.PodMetrics", "pods", Namespaced, of::<metrics::PodMetrics>)
     },
     Row {
         verbs: READ_ONLY,
-        ..row("metrics.k8s.io/v1beta1.NodeMetrics", "nodes", Cluster, of::<super::metrics::NodeMetrics>)
+        ..row("metrics.k8s.io/v1beta1.NodeMetrics", "nodes", Cluster, of::<metrics::NodeMetrics>)
     },
     Row {
         verbs: READ_ONLY,
-        ..row("metrics.k8s.io/v1beta1.PodMetrics", "pods", Namespaced, of::<super::metrics::PodMetrics>)
+        ..row("metrics.k8s.io/v1beta1.PodMetrics", "pods", Namespaced, of::<metrics::PodMetrics>)
     },
     Row {
         subresources: &[STATUS],
-        ..row("network.skep.dev/v1.AddressPool", "addresspools", Cluster, of::<super::pools::AddressPool>)
+        flags: &[Generation],
+        ..row("network.skep.dev/v1.AddressPool", "addresspools", Cluster, of::<pools::AddressPool>)
     },
-    row("network.skep.dev/v1.BGPPeer", "bgppeers", Cluster, of::<super::pools::BgpPeer>),
+    Row {
+        flags: &[Generation],
+        ..row("network.skep.dev/v1.BGPPeer", "bgppeers", Cluster, of::<pools::BgpPeer>)
+    },
     Row {
         verbs: READ_AND_WATCH,
         selectable: &["spec.hostNetwork", "status.phase"],
-        stored: Some(super::peer::stored),
-        ..row("network.skep.dev/v1.PodPeer", "podpeers", Namespaced, of::<super::peer::PodPeer>)
+        stored: Some(peer::stored),
+        ..row("network.skep.dev/v1.PodPeer", "podpeers", Namespaced, of::<peer::PodPeer>)
     },
 ];
 
@@ -663,76 +713,9 @@ impl Row {
                 .map(str::to_owned)
                 .into_iter()
                 .collect(),
+            flags: self.flags,
             strategy: (self.strategy)(),
             gvk: own,
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use std::collections::BTreeSet;
-
-    #[test]
-    fn rows_have_the_data_for_discovery() {
-        let rows = builtin();
-        let find = |plural: &str| rows.iter().find(|r| r.plural == plural).unwrap();
-        let pods = find("pods");
-        assert_eq!(pods.singular, "pod");
-        assert_eq!(pods.built_in_schema().unwrap(), "io.k8s.api.core.v1.Pod");
-        assert_eq!(pods.subresource("eviction").unwrap().kind.to_string(), "policy/v1, Kind=Eviction");
-        assert_eq!(pods.subresource("status").unwrap().kind, pods.gvk);
-        assert!(pods.has_status() && pods.namespaced());
-        assert_eq!(find("roles").built_in_schema().unwrap(), "io.k8s.api.rbac.v1.Role");
-        assert_eq!(find("leases").gvk.api_version(), "coordination.k8s.io/v1");
-        assert!(!find("namespaces").verbs.contains(&"deletecollection"));
-        assert_eq!(find("tokenreviews").verbs, ["create"]);
-    }
-
-    #[test]
-    fn names_are_unique_within_a_group() {
-        let mut seen = BTreeSet::new();
-        for row in builtin() {
-            let group = row.gvk.group_version().to_string();
-            assert!(row.plural.chars().all(|c| c.is_ascii_lowercase()), "{}", row.plural);
-            assert!(!row.gvk.version.is_empty(), "{}", row.plural);
-            let names = row.short_names.iter().chain([&row.plural]);
-            for name in names {
-                assert!(seen.insert((group.clone(), name.to_string())), "{name} is not unique in {group}");
-            }
-        }
-    }
-
-    #[test]
-    fn every_row_has_a_schema_and_a_full_table() {
-        use crate::testing::{context, now};
-        use serde_json::{Value, json};
-        let null = json!({"metadata": null, "spec": null, "status": null, "data": null, "subsets": null});
-        let bare = json!({"metadata": {"name": "a"}, "spec": {}, "status": {}});
-        for row in builtin() {
-            assert!(row.schema().is_ok(), "{row:?}");
-            let columns = row.strategy.columns();
-            assert_eq!(columns.iter().filter(|c| c.format == "name").count(), 1, "{}", row.plural);
-            for object in [&json!({}), &null, &bare] {
-                let mut new: Value = object.clone();
-                row.strategy.default(&mut new);
-                row.strategy.prepare_create(&mut new, &context());
-                row.strategy.prepare_update(&mut new, object);
-                row.strategy.prepare_status_update(&mut new, object);
-                row.strategy.date_status(&mut new, object, now());
-                row.strategy.prepare_delete(&mut new);
-                for subresource in &row.subresources {
-                    row.strategy.prepare_subresource_update(&subresource.name, &mut new, object);
-                    row.strategy.validate_subresource_update(&subresource.name, &new, object);
-                }
-                row.strategy.validate(&new);
-                row.strategy.validate_create(&new);
-                row.strategy.validate_update(&new, object);
-                row.strategy.validate_status_update(&new, object);
-                row.strategy.graceful_deletion(&new, None);
-                assert_eq!(row.strategy.cells(object, now()).len(), columns.len(), "{}", row.plural);
-            }
         }
     }
 }

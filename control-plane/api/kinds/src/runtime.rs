@@ -1,8 +1,7 @@
 //! RuntimeClasses: the handler, overhead and node selector of a container runtime.
 
-use super::columns::{age, name};
+use super::columns::{AGE, NAME, Text, string};
 use serde_json::{Value, json};
-use skep_api::table::{self, column};
 use skep_api::{Column, Strategy};
 use skep_object::FieldError;
 use skep_object::names::dns1123_label;
@@ -51,23 +50,12 @@ impl Strategy for RuntimeClass {
         old.map(|why| format!("scheduling.nodeSelector: {why}")).collect()
     }
 
-    fn create_on_update(&self) -> bool {
-        true
-    }
-
-    fn unconditional_update(&self) -> bool {
-        false
-    }
-
-    fn columns(&self) -> Vec<Column> {
-        vec![name(), column("Handler", "string", "The runtime handler on nodes."), age()]
-    }
-
-    fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let handler = At::root(object).get("handler").text().into();
-        vec![table::name(object), handler, table::age(object, now)]
+    fn columns(&self) -> &[Column] {
+        COLUMNS
     }
 }
+
+const COLUMNS: &[Column] = &[NAME, string("Handler", "The runtime handler on nodes.", Text("handler")), AGE];
 
 #[cfg(test)]
 mod tests {

@@ -1,8 +1,7 @@
 //! The `scale` subresource of kinds with `spec.replicas`.
 
-use super::columns::{age, count, name};
+use super::columns::{AGE, Int, NAME, integer};
 use serde_json::{Value, json};
-use skep_api::table::{self, column};
 use skep_api::{Column, Strategy};
 use skep_object::FieldError;
 use skep_object::validation::{At, Errors, selector};
@@ -12,21 +11,17 @@ use skep_object::validation::{At, Errors, selector};
 pub struct Scale;
 
 impl Strategy for Scale {
-    fn columns(&self) -> Vec<Column> {
-        vec![
-            name(),
-            column("Desired", "integer", "Number of desired replicas."),
-            column("Available", "integer", "Number of current replicas."),
-            age(),
-        ]
-    }
-
-    fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let root = At::root(object);
-        let replicas = |part: &str| count(&root.get(part).get("replicas"));
-        vec![table::name(object), replicas("spec"), replicas("status"), table::age(object, now)]
+    fn columns(&self) -> &[Column] {
+        COLUMNS
     }
 }
+
+const COLUMNS: &[Column] = &[
+    NAME,
+    integer("Desired", "Number of desired replicas.", Int("/spec/replicas")),
+    integer("Available", "Number of current replicas.", Int("/status/replicas")),
+    AGE,
+];
 
 /// The `Scale` of an object: desired and current replicas, and the selector as text.
 pub fn read(object: &Value) -> Value {

@@ -1,12 +1,14 @@
 //! Kinds with few rules: ServiceAccount, Event, Lease, PriorityClass, and Binding.
 
-use super::columns::{age, name};
+use super::columns::{
+    AGE, Field, Int, IsTrue, NAME, NAME_AND_AGE, Raw, Text, Timed, Whole, boolean, integer, string,
+};
 use serde_json::Value;
-use skep_api::table::{self, column, wide};
+use skep_api::table::since;
 use skep_api::{Column, Context, Strategy};
 use skep_object::names::dns1123_subdomain;
 use skep_object::validation::{At, Errors, text};
-use skep_object::{FieldError, Path};
+use skep_object::{FieldError, Path, json};
 
 /// ServiceAccounts.
 #[derive(Debug, Default)]
@@ -40,12 +42,8 @@ impl Strategy for ServiceAccount {
         vec![format!("metadata.annotations[{LIMITS_SECRETS}]: {why}")]
     }
 
-    fn returns_deleted(&self) -> bool {
-        true
-    }
-
-    fn columns(&self) -> Vec<Column> {
-        vec![name(), age()]
+    fn columns(&self) -> &[Column] {
+        NAME_AND_AGE
     }
 }
 
@@ -117,70 +115,63 @@ impl Strategy for Event {
         errors.done()
     }
 
-    fn create_on_update(&self) -> bool {
-        true
+    fn columns(&self) -> &[Column] {
+        EVENT_COLUMNS
     }
+}
 
-    fn has_dependents(&self) -> bool {
-        false
+const EVENT_COLUMNS: &[Column] = &[
+    string("Last Seen", "When the event last occurred.", Timed(last_seen_cell)),
+    string("Type", "Normal or Warning.", Text("type")),
+    string("Reason", "The reason.", Text("reason")),
+    string("Object", "The object of the event.", Field("involvedObject", object_cell)),
+    string("Subobject", "The part of the object.", Text("/involvedObject/fieldPath")).wide(),
+    string("Source", "The reporting component.", Whole(source_cell)).wide(),
+    string("Message", "The message.", Field("message", |message| message.text().trim().into())),
+    string("First Seen", "When the event first occurred.", Timed(first_seen_cell)).wide(),
+    string("Count", "Number of occurrences.", Whole(count_cell)).wide(),
+    NAME.wide(),
+];
+
+/// The first of these fields that has a text.
+fn first_text<'a>(event: &'a Value, paths: &[&str]) -> Option<&'a str> {
+    paths.iter().map(|path| json::text(event, path)).find(|text| !text.is_empty())
+}
+
+fn first_seen_cell(event: &Value, now: jiff::Timestamp) -> Value {
+    since(first_text(event, &["firstTimestamp", "eventTime"]), now).into()
+}
+
+fn last_seen_cell(event: &Value, now: jiff::Timestamp) -> Value {
+    let paths: &[&str] = match At::root(event).get("series").present() {
+        true => &["/series/lastObservedTime"],
+        false => &["lastTimestamp", "firstTimestamp", "eventTime"],
+    };
+    since(first_text(event, paths), now).into()
+}
+
+fn count_cell(event: &Value) -> Value {
+    let root = At::root(event);
+    let series = root.get("series");
+    match series.present() {
+        true => series.get("count").int().unwrap_or(0).into(),
+        false => root.get("count").int().filter(|count| *count != 0).unwrap_or(1).into(),
     }
+}
 
-    fn columns(&self) -> Vec<Column> {
-        vec![
-            Column { format: "".into(), ..column("Last Seen", "string", "When the event last occurred.") },
-            column("Type", "string", "Normal or Warning."),
-            column("Reason", "string", "The reason."),
-            column("Object", "string", "The object of the event."),
-            wide("Subobject", "string", "The part of the object."),
-            wide("Source", "string", "The reporting component."),
-            column("Message", "string", "The message."),
-            wide("First Seen", "string", "When the event first occurred."),
-            wide("Count", "string", "Number of occurrences."),
-            wide("Name", "string", "Name must be unique within a namespace."),
-        ]
+fn object_cell(about: &At<'_, '_>) -> Value {
+    let kind = about.get("kind").text().to_lowercase();
+    match about.get("name").text() {
+        "" => kind.into(),
+        name => format!("{kind}/{name}").into(),
     }
+}
 
-    fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let root = At::root(object);
-        let word = |field: &'static str| root.get(field).text().to_owned();
-        let since = |text: &str| table::since(Some(text).filter(|t| !t.is_empty()), now);
-        let (first, event_time) = (word("firstTimestamp"), word("eventTime"));
-        let first = since(if first.is_empty() { &event_time } else { &first });
-        let mut last = match word("lastTimestamp") {
-            text if text.is_empty() => first.clone(),
-            text => since(&text),
-        };
-        let mut count = root.get("count").int().unwrap_or(0);
-        let series = root.get("series");
-        if series.present() {
-            last = since(series.get("lastObservedTime").text());
-            count = series.get("count").int().unwrap_or(0);
-        } else if count == 0 {
-            count = 1;
-        }
-        let about = root.get("involvedObject");
-        let kind = about.get("kind").text().to_lowercase();
-        let target = match about.get("name").text() {
-            "" => kind,
-            name => format!("{kind}/{name}"),
-        };
-        let from = root.get("source");
-        let or = |text: &str, other: String| if text.is_empty() { other } else { text.to_owned() };
-        let component = or(from.get("component").text(), word("reportingComponent"));
-        let instance = or(from.get("host").text(), word("reportingInstance"));
-        let source = if instance.is_empty() { component } else { format!("{component}, {instance}") };
-        vec![
-            last.into(),
-            word("type").into(),
-            word("reason").into(),
-            target.into(),
-            about.get("fieldPath").text().into(),
-            source.into(),
-            word("message").trim().into(),
-            first.into(),
-            count.into(),
-            table::name(object),
-        ]
+fn source_cell(event: &Value) -> Value {
+    let component = first_text(event, &["/source/component", "reportingComponent"]).unwrap_or_default();
+    match first_text(event, &["/source/host", "reportingInstance"]) {
+        None => component.into(),
+        Some(instance) => format!("{component}, {instance}").into(),
     }
 }
 
@@ -205,23 +196,13 @@ impl Strategy for Lease {
         errors.done()
     }
 
-    fn create_on_update(&self) -> bool {
-        true
-    }
-
-    fn unconditional_update(&self) -> bool {
-        false
-    }
-
-    fn columns(&self) -> Vec<Column> {
-        vec![name(), column("Holder", "string", "The holder of the lease."), age()]
-    }
-
-    fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let holder = object.pointer("/spec/holderIdentity").cloned().unwrap_or_else(|| "".into());
-        vec![table::name(object), holder, table::age(object, now)]
+    fn columns(&self) -> &[Column] {
+        LEASE_COLUMNS
     }
 }
+
+const LEASE_COLUMNS: &[Column] =
+    &[NAME, string("Holder", "The holder of the lease.", Raw("/spec/holderIdentity")), AGE];
 
 /// PriorityClasses.
 #[derive(Debug, Default)]
@@ -234,10 +215,6 @@ pub const SYSTEM_PRIORITIES: &[(&str, i64)] =
     &[("system-node-critical", 2_000_001_000), ("system-cluster-critical", 2_000_000_000)];
 
 impl Strategy for PriorityClass {
-    fn has_generation(&self) -> bool {
-        true
-    }
-
     /// The generation never changes.
     fn generation_changes(&self, _new: &Value, _old: &Value) -> bool {
         false
@@ -287,27 +264,18 @@ impl Strategy for PriorityClass {
         errors.done()
     }
 
-    fn columns(&self) -> Vec<Column> {
-        vec![
-            name(),
-            column("Value", "integer", "Pods with a higher value are scheduled first."),
-            column("Global-Default", "boolean", "Whether this is the default class."),
-            age(),
-            column("PreemptionPolicy", "string", "Whether pods of the class can preempt others."),
-        ]
-    }
-
-    fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let root = At::root(object);
-        vec![
-            table::name(object),
-            root.get("value").int().unwrap_or(0).into(),
-            root.get("globalDefault").is_true().into(),
-            table::age(object, now),
-            root.get("preemptionPolicy").text().into(),
-        ]
+    fn columns(&self) -> &[Column] {
+        PRIORITY_COLUMNS
     }
 }
+
+const PRIORITY_COLUMNS: &[Column] = &[
+    NAME,
+    integer("Value", "Pods with a higher value are scheduled first.", Int("value")),
+    boolean("Global-Default", "Whether this is the default class.", IsTrue("globalDefault")),
+    AGE,
+    string("PreemptionPolicy", "Whether pods of the class can preempt others.", Text("preemptionPolicy")),
+];
 
 #[cfg(test)]
 mod tests {

@@ -1,9 +1,8 @@
 //! ReplicationControllers and PodTemplates (`pkg/apis/core/validation`, `pkg/registry/core`).
 
-use super::columns::{container_cells, containers, label_text, name};
+use super::columns::{Field, NAME, containers, images, label_text, pod_selector, string};
 use super::{pod, workload};
 use serde_json::{Map, Value, json};
-use skep_api::table::{self, column};
 use skep_api::{Column, Strategy};
 use skep_object::FieldError;
 use skep_object::validation::{At, Errors, selector};
@@ -68,23 +67,13 @@ impl Strategy for ReplicationController {
         [workload::name_warnings(new, old), workload::template_warnings(new, old)].concat()
     }
 
-    fn has_generation(&self) -> bool {
-        true
-    }
-
-    fn orphans_dependents(&self) -> bool {
-        true
-    }
-
-    fn columns(&self) -> Vec<Column> {
-        workload::ReplicaSet.columns()
-    }
-
-    fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let root = At::root(object);
-        workload::replica_cells(object, now, label_text(&root.get("spec").get("selector")))
+    fn columns(&self) -> &[Column] {
+        CONTROLLER_COLUMNS
     }
 }
+
+const CONTROLLER_COLUMNS: &[Column] =
+    &workload::replica_columns(pod_selector(Field("/spec/selector", label_text)));
 
 /// PodTemplates.
 #[derive(Debug, Default)]
@@ -111,28 +100,17 @@ impl Strategy for PodTemplate {
         pod::warnings_of(&root.get("template"))
     }
 
-    fn has_generation(&self) -> bool {
-        true
-    }
-
-    fn returns_deleted(&self) -> bool {
-        true
-    }
-
-    fn columns(&self) -> Vec<Column> {
-        let shown = |column: Column| Column { priority: 0, ..column };
-        let [names, images] = containers();
-        vec![name(), shown(names), shown(images), column("Pod Labels", "string", "Labels of the pods.")]
-    }
-
-    fn cells(&self, object: &Value, _now: jiff::Timestamp) -> Vec<Value> {
-        let root = At::root(object);
-        let template = root.get("template");
-        let [names, images] = container_cells(&template);
-        let labels = label_text(&template.get("metadata").get("labels"));
-        vec![table::name(object), names, images, labels]
+    fn columns(&self) -> &[Column] {
+        TEMPLATE_COLUMNS
     }
 }
+
+const TEMPLATE_COLUMNS: &[Column] = &[
+    NAME,
+    containers("/template/spec/containers"),
+    images("/template/spec/containers"),
+    string("Pod Labels", "Labels of the pods.", Field("/template/metadata/labels", label_text)),
+];
 
 #[cfg(test)]
 mod tests {

@@ -17,7 +17,7 @@ pub mod table;
 
 pub use resource::table::ResourceTable;
 pub use resource::{
-    Context, Convert, Converting, CustomRow, Resource, SchemaRef, Scope, Stored, Strategy, Subresource,
+    Context, Convert, Converting, CustomRow, Flag, Resource, SchemaRef, Scope, Stored, Strategy, Subresource,
 };
 pub use schema::{FieldValidation, Schema, Schemas};
 pub use table::Column;

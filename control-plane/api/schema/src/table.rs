@@ -2,9 +2,11 @@
 
 use serde_json::Value;
 use skep_object::group::Str;
+use skep_object::json;
+use skep_object::validation::At;
+use std::fmt;
 
-/// A column of `kubectl get` (`metav1.TableColumnDefinition`).
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// A column of `kubectl get`: its header (`metav1.TableColumnDefinition`), and how its cells are made.
 pub struct Column {
     /// Header.
     pub name: Str,
@@ -16,36 +18,110 @@ pub struct Column {
     pub description: Str,
     /// 0 is always shown, others only with `-o wide`.
     pub priority: i32,
+    /// What it shows of an object.
+    pub cell: Cell,
 }
 
-/// A column that is always shown.
-pub fn column(name: &'static str, kind: &'static str, description: &'static str) -> Column {
-    let format = if name == "Name" { "name" } else { "" };
-    Column {
-        name: name.into(),
-        kind: kind.into(),
-        format: format.into(),
-        description: description.into(),
-        priority: 0,
+impl Column {
+    /// A column with a format, which is always shown.
+    pub const fn new(
+        name: &'static str,
+        kind: &'static str,
+        format: &'static str,
+        description: &'static str,
+        cell: Cell,
+    ) -> Column {
+        Column {
+            name: Str::Borrowed(name),
+            kind: Str::Borrowed(kind),
+            format: Str::Borrowed(format),
+            description: Str::Borrowed(description),
+            priority: 0,
+            cell,
+        }
+    }
+
+    /// The same column, only shown with `-o wide`.
+    pub const fn wide(mut self) -> Column {
+        self.priority = 1;
+        self
     }
 }
 
-/// A column that is only shown with `-o wide`.
-pub fn wide(name: &'static str, kind: &'static str, description: &'static str) -> Column {
-    Column { priority: 1, ..column(name, kind, description) }
+impl fmt::Debug for Column {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Column({})", self.name)
+    }
 }
+
+/// A function from an object and the current time to a cell.
+pub type CellFn = dyn Fn(&Value, jiff::Timestamp) -> Value + Send + Sync;
+
+/// How a column gets its cell from an object. Paths are those of [`json::at`].
+pub enum Cell {
+    /// The value at a path, whatever its type; an empty string if there is none.
+    Raw(&'static str),
+    /// The string at a path; empty if there is none.
+    Text(&'static str),
+    /// The string at a path, or the second text if it is absent or empty.
+    TextOr(&'static str, &'static str),
+    /// The integer at a path; 0 if there is none.
+    Int(&'static str),
+    /// The number of entries of the list or map at a path.
+    Len(&'static str),
+    /// Whether the value at a path is `true`.
+    IsTrue(&'static str),
+    /// A function of the value at a path, which may be absent.
+    Field(&'static str, fn(&At<'_, '_>) -> Value),
+    /// A function of the whole object.
+    Whole(fn(&Value) -> Value),
+    /// A function of the whole object and the current time.
+    Timed(fn(&Value, jiff::Timestamp) -> Value),
+    /// A printer column of a CustomResourceDefinition.
+    Custom(Box<CellFn>),
+}
+
+impl Cell {
+    /// The cell of an object.
+    pub fn of(&self, object: &Value, now: jiff::Timestamp) -> Value {
+        let root = At::root(object);
+        let field = |path: &str| root.with_value(json::at(object, path).filter(|value| !value.is_null()));
+        match self {
+            Cell::Raw(path) => json::at(object, path).cloned().unwrap_or_else(|| "".into()),
+            Cell::Text(path) => field(path).text().into(),
+            Cell::TextOr(path, other) => text_or(field(path).text(), other),
+            Cell::Int(path) => field(path).int().unwrap_or(0).into(),
+            Cell::Len(path) => field(path).len().into(),
+            Cell::IsTrue(path) => field(path).is_true().into(),
+            Cell::Field(path, cell) => cell(&field(path)),
+            Cell::Whole(cell) => cell(object),
+            Cell::Timed(cell) => cell(object, now),
+            Cell::Custom(cell) => cell(object, now),
+        }
+    }
+}
+
+/// A column that is always shown. One that is called `Name` is the primary column.
+pub const fn column(name: &'static str, kind: &'static str, description: &'static str, cell: Cell) -> Column {
+    let format = if matches!(name.as_bytes(), b"Name") { "name" } else { "" };
+    Column::new(name, kind, format, description, cell)
+}
+
+/// The primary column, with this cell.
+pub const fn name_column(cell: Cell) -> Column {
+    column("Name", "string", "Name must be unique within a namespace.", cell)
+}
+
+/// The primary column of most kinds.
+pub const NAME: Column = name_column(Cell::Whole(name));
 
 /// Name and age: the columns of kinds that define none.
-pub fn default_columns() -> Vec<Column> {
-    vec![
-        column("Name", "string", "Name must be unique within a namespace."),
-        column("Age", "date", "Time since the object was created."),
-    ]
-}
+pub const DEFAULT_COLUMNS: &[Column] =
+    &[NAME, column("Age", "date", "Time since the object was created.", Cell::Timed(age))];
 
-/// The cells for [`default_columns`].
-pub fn default_cells(object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-    vec![name(object), age(object, now)]
+/// A text, or `other` if it is empty.
+pub fn text_or(text: &str, other: &str) -> Value {
+    if text.is_empty() { other.into() } else { text.into() }
 }
 
 /// `metadata.name`.

@@ -140,6 +140,7 @@ fn row(read: &Definition, version: &Version, all: &Arc<Versions>) -> Option<Reso
             all.storage.clone(),
             Arc::new(convert),
         )),
+        flags: CustomStrategy::FLAGS,
         strategy: Arc::new(CustomStrategy::new(gvk, version, schema.clone())),
         warnings: read.deprecation(&version.name).into_iter().collect(),
         custom: Some(Arc::new(CustomRow {

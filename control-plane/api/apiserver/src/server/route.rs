@@ -16,9 +16,9 @@ use bytes::Bytes;
 use futures::FutureExt;
 use http::{HeaderMap, Request, Response};
 use serde_json::{Value, json};
-use skep_api::Resource;
 use skep_api::patch::PatchType;
 use skep_api::schema::FieldValidation;
+use skep_api::{Flag, Resource};
 use skep_object::budget::note;
 use skep_object::decode::{Format, decode};
 use skep_object::{GroupVersionKind, Object, Status};
@@ -268,7 +268,7 @@ impl ApiServer {
                     Err(status) => return cx.failed(status, &warnings),
                 };
                 let mut response = match &deleted {
-                    Deleted::Gone(object) if !row.strategy.returns_deleted() => {
+                    Deleted::Gone(object) if !row.has(Flag::ReturnsDeleted) => {
                         cx.value(200, &accept, &success(row, object))
                     }
                     Deleted::Stays(object) if cascades => cx.object(202, object, &[])?,

@@ -1,9 +1,8 @@
 //! Bindings of admission policies: which objects a policy applies to, and its parameters.
 
 use super::{match_resources, mutable_operations};
-use crate::columns::{age, name};
+use crate::columns::{AGE, Field, NAME, Text, selector_text, string};
 use serde_json::Value;
-use skep_api::table::{self, column};
 use skep_api::{Column, Strategy};
 use skep_object::FieldError;
 use skep_object::names::{dns1123_subdomain, path_segment};
@@ -47,30 +46,6 @@ fn param_ref(errors: &mut Errors, at: &At<'_, '_>) {
     errors.one_of(&at.get("parameterNotFoundAction"), &["Deny", "Allow"]);
 }
 
-fn columns() -> Vec<Column> {
-    vec![
-        name(),
-        column("PolicyName", "string", "The policy."),
-        column("ParamRef", "string", "The parameter objects."),
-        age(),
-    ]
-}
-
-fn cells(object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-    let root = At::root(object);
-    let spec = root.get("spec");
-    let params = spec.get("paramRef");
-    let (name, namespace) = (params.get("name").text(), params.get("namespace").text());
-    let shown = match (name, namespace) {
-        ("", _) if params.get("selector").present() => selector::format(params.get("selector").value()),
-        ("", _) => "<unset>".into(),
-        // Whether the parameters are namespaced is unknown here.
-        (name, "") => format!("*/{name}"),
-        (name, namespace) => format!("{namespace}/{name}"),
-    };
-    vec![table::name(object), spec.get("policyName").text().into(), shown.into(), table::age(object, now)]
-}
-
 impl Strategy for ValidatingAdmissionPolicyBinding {
     fn validate(&self, object: &Value) -> Vec<FieldError> {
         let mut errors = Errors::new();
@@ -98,20 +73,8 @@ impl Strategy for ValidatingAdmissionPolicyBinding {
         errors.done()
     }
 
-    fn has_generation(&self) -> bool {
-        true
-    }
-
-    fn unconditional_update(&self) -> bool {
-        false
-    }
-
-    fn columns(&self) -> Vec<Column> {
-        columns()
-    }
-
-    fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        cells(object, now)
+    fn columns(&self) -> &[Column] {
+        COLUMNS
     }
 }
 
@@ -125,19 +88,24 @@ impl Strategy for MutatingAdmissionPolicyBinding {
         errors.done()
     }
 
-    fn has_generation(&self) -> bool {
-        true
+    fn columns(&self) -> &[Column] {
+        COLUMNS
     }
+}
 
-    fn unconditional_update(&self) -> bool {
-        false
-    }
+const COLUMNS: &[Column] = &[
+    NAME,
+    string("PolicyName", "The policy.", Text("/spec/policyName")),
+    string("ParamRef", "The parameter objects.", Field("/spec/paramRef", params_cell)),
+    AGE,
+];
 
-    fn columns(&self) -> Vec<Column> {
-        columns()
-    }
-
-    fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        cells(object, now)
+fn params_cell(params: &At<'_, '_>) -> Value {
+    match (params.get("name").text(), params.get("namespace").text()) {
+        ("", _) if params.get("selector").present() => selector_text(&params.get("selector")),
+        ("", _) => "<unset>".into(),
+        // Whether the parameters are namespaced is unknown here.
+        (name, "") => format!("*/{name}").into(),
+        (name, namespace) => format!("{namespace}/{name}").into(),
     }
 }

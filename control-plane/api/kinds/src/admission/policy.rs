@@ -3,10 +3,9 @@
 use super::{
     FAILURE_POLICIES, REINVOCATION, conditions_of, match_conditions, match_resources, mutable_operations,
 };
-use crate::columns::{age, name};
+use crate::columns::{AGE, Field, Len, NAME, integer, pair, string};
 use serde_json::Value;
 use skep_api::expressions::{Declarations, Expression, ResultType, Variables};
-use skep_api::table::{self, column};
 use skep_api::{Column, Strategy};
 use skep_object::FieldError;
 use skep_object::names::{dns1035_label, dns1123_subdomain, is_cel_keyword};
@@ -232,38 +231,19 @@ impl Strategy for ValidatingAdmissionPolicy {
         errors.done()
     }
 
-    fn has_generation(&self) -> bool {
-        true
-    }
-
-    fn unconditional_update(&self) -> bool {
-        false
-    }
-
-    fn columns(&self) -> Vec<Column> {
-        vec![name(), column("Validations", "integer", "Number of validations."), params_column(), age()]
-    }
-
-    fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        cells(object, "validations", now)
+    fn columns(&self) -> &[Column] {
+        VALIDATING_COLUMNS
     }
 }
 
-fn params_column() -> Column {
-    column("ParamKind", "string", "Kind of the parameter objects.")
-}
+const VALIDATING_COLUMNS: &[Column] =
+    &[NAME, integer("Validations", "Number of validations.", Len("/spec/validations")), PARAM_KIND, AGE];
 
-fn cells(object: &Value, counted: &'static str, now: jiff::Timestamp) -> Vec<Value> {
-    let root = At::root(object);
-    let spec = root.get("spec");
-    let params = spec.get("paramKind");
-    let shown = if params.present() {
-        format!("{}/{}", params.get("apiVersion").text(), params.get("kind").text())
-    } else {
-        "<unset>".into()
-    };
-    vec![table::name(object), spec.get(counted).len().into(), shown.into(), table::age(object, now)]
-}
+const PARAM_KIND: Column = string(
+    "ParamKind",
+    "Kind of the parameter objects.",
+    Field("/spec/paramKind", |params| pair(params, "apiVersion", "kind", "<unset>")),
+);
 
 fn check_mutating(object: &Value, old: Option<&Value>) -> Vec<FieldError> {
     let mut errors = Errors::new();
@@ -323,19 +303,10 @@ impl Strategy for MutatingAdmissionPolicy {
         all
     }
 
-    fn has_generation(&self) -> bool {
-        true
-    }
-
-    fn unconditional_update(&self) -> bool {
-        false
-    }
-
-    fn columns(&self) -> Vec<Column> {
-        vec![name(), column("Mutations", "integer", "Number of mutations."), params_column(), age()]
-    }
-
-    fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        cells(object, "mutations", now)
+    fn columns(&self) -> &[Column] {
+        MUTATING_COLUMNS
     }
 }
+
+const MUTATING_COLUMNS: &[Column] =
+    &[NAME, integer("Mutations", "Number of mutations.", Len("/spec/mutations")), PARAM_KIND, AGE];

@@ -1,10 +1,9 @@
 //! Webhook configurations.
 
 use super::{FAILURE_POLICIES, MATCH_POLICIES, REINVOCATION, conditions_of, match_conditions, rule};
-use crate::columns::{age, name};
+use crate::columns::{AGE, Len, NAME, integer};
 use serde_json::Value;
 use skep_api::expressions::Expression;
-use skep_api::table::{self, column};
 use skep_api::{Column, Context, Strategy};
 use skep_object::FieldError;
 use skep_object::names::{dns1035_label, dns1123_subdomain};
@@ -215,14 +214,7 @@ fn check_service(errors: &mut Errors, at: &At<'_, '_>) {
     }
 }
 
-fn columns() -> Vec<Column> {
-    vec![name(), column("Webhooks", "integer", "Number of webhooks."), age()]
-}
-
-fn cells(object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-    let count = At::root(object).get("webhooks").len();
-    vec![table::name(object), count.into(), table::age(object, now)]
-}
+const COLUMNS: &[Column] = &[NAME, integer("Webhooks", "Number of webhooks.", Len("webhooks")), AGE];
 
 macro_rules! strategy {
     ($kind:ident, $mutating:expr) => {
@@ -243,20 +235,8 @@ macro_rules! strategy {
                 expressions(new, old)
             }
 
-            fn has_generation(&self) -> bool {
-                true
-            }
-
-            fn unconditional_update(&self) -> bool {
-                false
-            }
-
-            fn columns(&self) -> Vec<Column> {
-                columns()
-            }
-
-            fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-                cells(object, now)
+            fn columns(&self) -> &[Column] {
+                COLUMNS
             }
         }
     };

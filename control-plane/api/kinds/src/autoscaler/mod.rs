@@ -4,11 +4,10 @@ mod convert;
 mod print;
 mod validate;
 
-use super::columns::{age, name};
+use super::columns::{AGE, Field, Int, NAME, Whole, pair, string};
 use convert::{to_v1, to_v2};
 use serde_json::{Map, Value, json};
 use skep_api::resource::Pure;
-use skep_api::table::{self, column};
 use skep_api::{Column, Stored, Strategy};
 use skep_object::validation::{At, Errors};
 use skep_object::{FieldError, GroupResource, GroupVersionKind};
@@ -89,37 +88,32 @@ impl Strategy for Autoscaler {
         errors.done()
     }
 
-    fn has_generation(&self) -> bool {
-        true
+    fn columns(&self) -> &[Column] {
+        COLUMNS
     }
+}
 
-    fn columns(&self) -> Vec<Column> {
-        vec![
-            name(),
-            column("Reference", "string", "The object that is scaled."),
-            column("Targets", "string", "Current and target values of the metrics."),
-            column("MinPods", "string", "Minimum number of replicas."),
-            column("MaxPods", "string", "Maximum number of replicas."),
-            column("Replicas", "string", "Current number of replicas."),
-            age(),
-        ]
-    }
+const COLUMNS: &[Column] = &[
+    NAME,
+    string(
+        "Reference",
+        "The object that is scaled.",
+        Field("/spec/scaleTargetRef", |target| pair(target, "kind", "name", "/")),
+    ),
+    string("Targets", "Current and target values of the metrics.", Whole(targets_cell)),
+    string("MinPods", "Minimum number of replicas.", Field("/spec/minReplicas", minimum_cell)),
+    string("MaxPods", "Maximum number of replicas.", Int("/spec/maxReplicas")),
+    string("Replicas", "Current number of replicas.", Int("/status/currentReplicas")),
+    AGE,
+];
 
-    fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let root = At::root(object);
-        let (spec, status) = (root.get("spec"), root.get("status"));
-        let target = spec.get("scaleTargetRef");
-        let least = spec.get("minReplicas").int().map_or_else(|| "<unset>".to_owned(), |n| n.to_string());
-        vec![
-            table::name(object),
-            format!("{}/{}", target.get("kind").text(), target.get("name").text()).into(),
-            print::metrics(&spec.get("metrics"), &status.get("currentMetrics")).into(),
-            least.into(),
-            spec.get("maxReplicas").int().unwrap_or(0).into(),
-            status.get("currentReplicas").int().unwrap_or(0).into(),
-            table::age(object, now),
-        ]
-    }
+fn targets_cell(object: &Value) -> Value {
+    let root = At::root(object);
+    print::metrics(&root.get("spec").get("metrics"), &root.get("status").get("currentMetrics")).into()
+}
+
+fn minimum_cell(replicas: &At<'_, '_>) -> Value {
+    replicas.int().map_or_else(|| "<unset>".to_owned(), |n| n.to_string()).into()
 }
 
 impl Strategy for AutoscalerV1 {
@@ -144,17 +138,13 @@ impl Strategy for AutoscalerV1 {
         Autoscaler.validate_status_update(new, old)
     }
 
-    fn has_generation(&self) -> bool {
-        true
-    }
-
     /// Annotations hold a part of the spec.
     fn generation_changes(&self, new: &Value, old: &Value) -> bool {
         Autoscaler.generation_changes(&to_v2(new.clone()), &to_v2(old.clone()))
     }
 
-    fn columns(&self) -> Vec<Column> {
-        Autoscaler.columns()
+    fn columns(&self) -> &[Column] {
+        COLUMNS
     }
 
     fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {

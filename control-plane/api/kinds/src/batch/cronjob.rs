@@ -1,11 +1,14 @@
 //! CronJobs.
 
 use super::spec;
-use crate::columns::{age, name, selected, selected_cells};
+use crate::columns::{
+    AGE, Field, Len, NAME, Text, TextOr, Timed, boolean, containers, images, integer, pod_selector,
+    selector_text, string,
+};
 use crate::{pod, workload};
 use jiff::tz::TimeZone;
 use serde_json::Value;
-use skep_api::table::{self, column, human_duration};
+use skep_api::table::human_duration;
 use skep_api::{Column, Strategy};
 use skep_object::FieldError;
 use skep_object::schedule::{Schedule, time_zone};
@@ -102,52 +105,36 @@ impl Strategy for CronJob {
         out
     }
 
-    fn has_generation(&self) -> bool {
-        true
+    fn columns(&self) -> &[Column] {
+        COLUMNS
     }
+}
 
-    fn columns(&self) -> Vec<Column> {
-        let [names, images, selector] = selected();
-        vec![
-            name(),
-            column("Schedule", "string", "The schedule in cron format."),
-            column("Timezone", "string", "The time zone of the schedule."),
-            column("Suspend", "boolean", "Whether the CronJob is suspended."),
-            column("Active", "integer", "Number of running Jobs."),
-            column("Last Schedule", "string", "Time of the last run."),
-            age(),
-            names,
-            images,
-            selector,
-        ]
+const COLUMNS: &[Column] = &[
+    NAME,
+    string("Schedule", "The schedule in cron format.", Text("/spec/schedule")),
+    string("Timezone", "The time zone of the schedule.", TextOr("/spec/timeZone", "<none>")),
+    boolean("Suspend", "Whether the CronJob is suspended.", Field("/spec/suspend", suspend_cell)),
+    integer("Active", "Number of running Jobs.", Len("/status/active")),
+    string("Last Schedule", "Time of the last run.", Timed(last_schedule_cell)),
+    AGE,
+    containers("/spec/jobTemplate/spec/template/spec/containers").wide(),
+    images("/spec/jobTemplate/spec/template/spec/containers").wide(),
+    pod_selector(Field("/spec/jobTemplate/spec/selector", selector_text)),
+];
+
+fn suspend_cell(suspend: &At<'_, '_>) -> Value {
+    match suspend.value().and_then(Value::as_bool) {
+        Some(true) => "True".into(),
+        Some(false) => "False".into(),
+        None => "<unset>".into(),
     }
+}
 
-    fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let root = At::root(object);
-        let (spec, status) = (root.get("spec"), root.get("status"));
-        let template = spec.get("jobTemplate");
-        let job = template.get("spec");
-        let last = status.get("lastScheduleTime").text().parse::<jiff::Timestamp>().ok();
-        let last = last.map(|at| human_duration(now.as_second() - at.as_second()));
-        let or_none = |text: &str| if text.is_empty() { "<none>".to_owned() } else { text.to_owned() };
-        let suspend = match spec.get("suspend").value().and_then(Value::as_bool) {
-            Some(true) => "True",
-            Some(false) => "False",
-            None => "<unset>",
-        };
-        let [names, images, selector] = selected_cells(&job);
-        vec![
-            table::name(object),
-            spec.get("schedule").text().into(),
-            or_none(spec.get("timeZone").text()).into(),
-            suspend.into(),
-            status.get("active").len().into(),
-            or_none(last.as_deref().unwrap_or_default()).into(),
-            table::age(object, now),
-            names,
-            images,
-            selector,
-        ]
+fn last_schedule_cell(object: &Value, now: jiff::Timestamp) -> Value {
+    match At::root(object).get("status").get("lastScheduleTime").text().parse::<jiff::Timestamp>() {
+        Ok(at) => human_duration(now.as_second() - at.as_second()).into(),
+        Err(_) => "<none>".into(),
     }
 }
 

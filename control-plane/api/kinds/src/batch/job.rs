@@ -1,10 +1,10 @@
 //! Jobs.
 
 use super::{spec, status};
-use crate::columns::{age, name, selected, selected_cells};
+use crate::columns::{AGE, CONTAINERS, IMAGES, NAME, SELECTOR, Timed, Whole, string};
 use crate::{keep, workload};
 use serde_json::{Map, Value, json};
-use skep_api::table::{self, column, human_duration};
+use skep_api::table::human_duration;
 use skep_api::{Column, Context, Strategy};
 use skep_object::FieldError;
 use skep_object::names::dns1123_label;
@@ -59,10 +59,6 @@ impl Strategy for Job {
         {
             metadata.insert("labels".into(), labels);
         }
-    }
-
-    fn prepare_status_update(&self, new: &mut Value, old: &Value) {
-        keep(new, old, &["spec"]);
     }
 
     fn validate(&self, object: &Value) -> Vec<FieldError> {
@@ -137,14 +133,6 @@ impl Strategy for Job {
         [workload::name_warnings(new, old), workload::template_warnings(new, old)].concat()
     }
 
-    fn has_generation(&self) -> bool {
-        true
-    }
-
-    fn orphans_dependents(&self) -> bool {
-        true
-    }
-
     fn default_deletion_warning(&self) -> Option<&'static str> {
         Some(
             "child pods are preserved by default when jobs are deleted; set propagationPolicy=Background to remove them or set \
@@ -152,46 +140,39 @@ impl Strategy for Job {
         )
     }
 
-    fn columns(&self) -> Vec<Column> {
-        let [names, images, selector] = selected();
-        vec![
-            name(),
-            column("Status", "string", "Status of the job."),
-            column("Completions", "string", "Succeeded pods and required completions."),
-            column("Duration", "string", "Time required to complete the job."),
-            age(),
-            names,
-            images,
-            selector,
-        ]
+    fn columns(&self) -> &[Column] {
+        COLUMNS
     }
+}
 
-    fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let root = At::root(object);
-        let (spec, status) = (root.get("spec"), root.get("status"));
-        let succeeded = status.get("succeeded").int().unwrap_or(0);
-        let parallelism = spec.get("parallelism").int().unwrap_or(0);
-        let completions = match spec.get("completions").int() {
-            Some(wanted) => format!("{succeeded}/{wanted}"),
-            None if parallelism > 1 => format!("{succeeded}/1 of {parallelism}"),
-            None => format!("{succeeded}/1"),
-        };
-        let at = |field: &str| status.get(field).text().parse::<jiff::Timestamp>().ok();
-        let duration = at("startTime").map_or(String::new(), |start| {
-            human_duration(at("completionTime").unwrap_or(now).as_second() - start.as_second())
-        });
-        let [names, images, selector] = selected_cells(&spec);
-        vec![
-            table::name(object),
-            state(&root).into(),
-            completions.into(),
-            duration.into(),
-            table::age(object, now),
-            names,
-            images,
-            selector,
-        ]
+const COLUMNS: &[Column] = &[
+    NAME,
+    string("Status", "Status of the job.", Whole(|job| state(&At::root(job)).into())),
+    string("Completions", "Succeeded pods and required completions.", Whole(completions_cell)),
+    string("Duration", "Time required to complete the job.", Timed(duration_cell)),
+    AGE,
+    CONTAINERS,
+    IMAGES,
+    SELECTOR,
+];
+
+fn completions_cell(job: &Value) -> Value {
+    let root = At::root(job);
+    let (spec, status) = (root.get("spec"), root.get("status"));
+    let succeeded = status.get("succeeded").int().unwrap_or(0);
+    let parallelism = spec.get("parallelism").int().unwrap_or(0);
+    match spec.get("completions").int() {
+        Some(wanted) => format!("{succeeded}/{wanted}").into(),
+        None if parallelism > 1 => format!("{succeeded}/1 of {parallelism}").into(),
+        None => format!("{succeeded}/1").into(),
     }
+}
+
+fn duration_cell(job: &Value, now: jiff::Timestamp) -> Value {
+    let at = |field: &str| At::root(job).get("status").get(field).text().parse::<jiff::Timestamp>().ok();
+    at("startTime").map_or("".into(), |start| {
+        human_duration(at("completionTime").unwrap_or(now).as_second() - start.as_second()).into()
+    })
 }
 
 fn state(root: &At<'_, '_>) -> &'static str {

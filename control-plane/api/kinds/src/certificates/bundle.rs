@@ -1,9 +1,8 @@
 //! ClusterTrustBundles (KEP-3257): sets of root certificates. Admission checks who may write the bundles of a signer.
 
 use super::{pem, signer};
-use crate::columns::name;
+use crate::columns::{NAME, TextOr, string};
 use serde_json::Value;
-use skep_api::table::{self, column};
 use skep_api::{Column, Strategy};
 use skep_object::FieldError;
 use skep_object::names::{dns1123_subdomain, path_segment};
@@ -93,16 +92,12 @@ impl Strategy for ClusterTrustBundle {
         path_segment(name, prefix)
     }
 
-    fn unconditional_update(&self) -> bool {
-        false
-    }
-
-    fn columns(&self) -> Vec<Column> {
-        vec![name(), column("SignerName", "string", "The signer whose roots the bundle has.")]
-    }
-
-    fn cells(&self, object: &Value, _now: jiff::Timestamp) -> Vec<Value> {
-        let signer = At::root(object).get("spec").get("signerName").text();
-        vec![table::name(object), if signer.is_empty() { "<none>" } else { signer }.into()]
+    fn columns(&self) -> &[Column] {
+        COLUMNS
     }
 }
+
+const COLUMNS: &[Column] = &[
+    NAME,
+    string("SignerName", "The signer whose roots the bundle has.", TextOr("/spec/signerName", "<none>")),
+];

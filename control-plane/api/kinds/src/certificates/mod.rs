@@ -16,10 +16,10 @@ pub(crate) use bundle::bundle_name;
 pub(crate) use pod_request::{MIN_LIFETIME, max_lifetime, user_annotations};
 pub use pod_request::{PodCertificateRequest, is_status_changed};
 
-use super::columns::{age, name};
+use super::columns::{AGE, Field, NAME, Text, TextOr, Whole, string};
 use base64::{Engine, engine::general_purpose::STANDARD};
 use serde_json::{Value, json};
-use skep_api::table::{self, column};
+use skep_api::table::human_duration;
 use skep_api::{Column, Context, Strategy};
 use skep_object::FieldError;
 use skep_object::certificates::{Request, signers};
@@ -283,32 +283,25 @@ impl Strategy for CertificateSigningRequest {
         path_segment(name, prefix)
     }
 
-    fn columns(&self) -> Vec<Column> {
-        vec![
-            name(),
-            age(),
-            column("SignerName", "string", "The requested signer."),
-            column("Requestor", "string", "The requesting user."),
-            column("RequestedDuration", "string", "The requested validity period of the certificate."),
-            column("Condition", "string", "The conditions of the request."),
-        ]
-    }
-
-    fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let root = At::root(object);
-        let spec = root.get("spec");
-        let signer = spec.get("signerName").text();
-        let seconds = spec.get("expirationSeconds").int();
-        vec![
-            table::name(object),
-            table::age(object, now),
-            if signer.is_empty() { "<none>" } else { signer }.into(),
-            spec.get("username").text().into(),
-            seconds.map_or_else(|| "<none>".into(), table::human_duration).into(),
-            condition(object).into(),
-        ]
+    fn columns(&self) -> &[Column] {
+        COLUMNS
     }
 }
+
+const COLUMNS: &[Column] = &[
+    NAME,
+    AGE,
+    string("SignerName", "The requested signer.", TextOr("/spec/signerName", "<none>")),
+    string("Requestor", "The requesting user.", Text("/spec/username")),
+    string(
+        "RequestedDuration",
+        "The requested validity period of the certificate.",
+        Field("/spec/expirationSeconds", |seconds| {
+            seconds.int().map_or("<none>".into(), human_duration).into()
+        }),
+    ),
+    string("Condition", "The conditions of the request.", Whole(|request| condition(request).into())),
+];
 
 /// The state of a request in the table: `Approved,Issued`.
 fn condition(object: &Value) -> String {

@@ -2,9 +2,8 @@
 //! answer, and compares the start of a certificate with the clock.
 
 use super::{pem, signer};
-use crate::columns::{label_text, name};
+use crate::columns::{Field, NAME, Text, Whole, label_text, string};
 use serde_json::Value;
-use skep_api::table::{self, column, wide};
 use skep_api::{Column, Strategy};
 use skep_object::FieldError;
 use skep_object::certificates::Request;
@@ -288,30 +287,22 @@ impl Strategy for PodCertificateRequest {
         vec![FieldError::invalid_unshown(status.path(), why)]
     }
 
-    fn unconditional_update(&self) -> bool {
-        false
-    }
-
-    fn columns(&self) -> Vec<Column> {
-        vec![
-            name(),
-            column("PodName", "string", "The pod that gets the certificate."),
-            column("ServiceAccountName", "string", "The service account of the pod."),
-            column("NodeName", "string", "The node of the pod."),
-            column("SignerName", "string", "The requested signer."),
-            column("State", "string", "Pending, Issued, Denied or Failed."),
-            wide("UnverifiedUserAnnotations", "string", "What the pod's author passes to the signer."),
-        ]
-    }
-
-    fn cells(&self, object: &Value, _now: jiff::Timestamp) -> Vec<Value> {
-        let root = At::root(object);
-        let spec = root.get("spec");
-        let mut cells = vec![table::name(object)];
-        let fields = ["podName", "serviceAccountName", "nodeName", "signerName"];
-        cells.extend(fields.map(|field| spec.get(field).text().into()));
-        cells.push(state(object).unwrap_or("Pending").into());
-        cells.push(label_text(&spec.get("unverifiedUserAnnotations")));
-        cells
+    fn columns(&self) -> &[Column] {
+        COLUMNS
     }
 }
+
+const COLUMNS: &[Column] = &[
+    NAME,
+    string("PodName", "The pod that gets the certificate.", Text("/spec/podName")),
+    string("ServiceAccountName", "The service account of the pod.", Text("/spec/serviceAccountName")),
+    string("NodeName", "The node of the pod.", Text("/spec/nodeName")),
+    string("SignerName", "The requested signer.", Text("/spec/signerName")),
+    string("State", "Pending, Issued, Denied or Failed.", Whole(|o| state(o).unwrap_or("Pending").into())),
+    string(
+        "UnverifiedUserAnnotations",
+        "What the pod's author passes to the signer.",
+        Field("/spec/unverifiedUserAnnotations", label_text),
+    )
+    .wide(),
+];

@@ -11,11 +11,11 @@ mod spec;
 mod tests;
 mod tidy;
 
-use super::columns::{created_at, name};
+use super::columns::{CREATED_AT, NAME, Text, Whole, string};
 use serde_json::{Map, Value, json};
 use skep_api::custom::Structural;
 use skep_api::custom::rules::{Compiler, NoRules};
-use skep_api::{Column, Context, Strategy, compiling, table};
+use skep_api::{Column, Context, Strategy, compiling};
 use skep_object::FieldError;
 use skep_object::validation::At;
 use std::collections::BTreeSet;
@@ -143,10 +143,6 @@ impl Strategy for CustomResourceDefinition {
         record_storage_version(new);
     }
 
-    fn prepare_status_update(&self, new: &mut Value, old: &Value) {
-        super::keep(new, old, &["spec"]);
-    }
-
     fn validate_create(&self, object: &Value) -> Vec<FieldError> {
         let mut errors = spec::validate_name(object);
         errors.extend(spec::validate(object, None, self.rules.as_ref()));
@@ -166,14 +162,6 @@ impl Strategy for CustomResourceDefinition {
         let before: BTreeSet<String> = old.map(formats).into_iter().flatten().collect();
         let new = formats(new).into_iter().filter(|format| !before.contains(format));
         new.map(|format| format!("unrecognized format {format:?}")).collect()
-    }
-
-    fn compiles(&self) -> bool {
-        true
-    }
-
-    fn has_generation(&self) -> bool {
-        true
     }
 
     /// The first deletion request only marks the definition, so that [`prepare_delete`](Strategy::prepare_delete) can add the
@@ -212,30 +200,25 @@ impl Strategy for CustomResourceDefinition {
         new.get("spec") != old.get("spec")
     }
 
-    fn unconditional_update(&self) -> bool {
-        false
+    fn columns(&self) -> &[Column] {
+        COLUMNS
     }
+}
 
-    fn columns(&self) -> Vec<Column> {
-        vec![
-            name(),
-            table::column("Scope", "string", "Whether the objects are namespaced."),
-            table::column("Versions", "string", "The served versions."),
-            created_at(),
-        ]
-    }
+const COLUMNS: &[Column] = &[
+    NAME,
+    string("Scope", "Whether the objects are namespaced.", Text("/spec/scope")),
+    string("Versions", "The served versions.", Whole(versions_cell)),
+    CREATED_AT,
+];
 
-    fn cells(&self, object: &Value, _now: jiff::Timestamp) -> Vec<Value> {
-        let at = object.pointer("/metadata/creationTimestamp").cloned();
-        let shown = |version: &Value| {
-            let mark = if version["storage"] == true { "(storage)" } else { "" };
-            format!("{}{mark}", version["name"].as_str().unwrap_or_default())
-        };
-        let versions = object["spec"]["versions"].as_array().into_iter().flatten();
-        let mut served: Vec<String> =
-            versions.filter(|version| version["served"] == true).map(shown).collect();
-        served.sort();
-        let scope = object["spec"]["scope"].as_str().unwrap_or_default();
-        vec![table::name(object), scope.into(), served.join(",").into(), at.unwrap_or_else(|| "".into())]
-    }
+fn versions_cell(object: &Value) -> Value {
+    let shown = |version: &Value| {
+        let mark = if version["storage"] == true { "(storage)" } else { "" };
+        format!("{}{mark}", version["name"].as_str().unwrap_or_default())
+    };
+    let versions = object["spec"]["versions"].as_array().into_iter().flatten();
+    let mut served: Vec<String> = versions.filter(|version| version["served"] == true).map(shown).collect();
+    served.sort();
+    served.join(",").into()
 }

@@ -3,10 +3,9 @@
 use super::{
     LIST_MAX, configuration, expressions, fits, label, qualified_name, selectors, status, toleration, unique,
 };
-use crate::columns::{age, name};
+use crate::columns::{AGE, NAME, NAME_AND_AGE, Whole, string};
 use serde_json::Value;
 use skep_api::expressions::Expression;
-use skep_api::table::{self, column};
 use skep_api::{Column, Context, Strategy};
 use skep_object::FieldError;
 use skep_object::names::{dns1123_label, dns1123_subdomain};
@@ -199,32 +198,31 @@ impl Strategy for ResourceClaim {
         status::validate(new, old)
     }
 
-    fn returns_deleted(&self) -> bool {
-        true
+    fn columns(&self) -> &[Column] {
+        COLUMNS
     }
+}
 
-    fn columns(&self) -> Vec<Column> {
-        vec![name(), column("State", "string", "Whether the claim is allocated and reserved."), age()]
-    }
+const COLUMNS: &[Column] =
+    &[NAME, string("State", "Whether the claim is allocated and reserved.", Whole(state_cell)), AGE];
 
-    fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let root = At::root(object);
-        let (metadata, status) = (root.get("metadata"), root.get("status"));
-        let deleted = metadata.get("deletionTimestamp").present();
-        let mut states = Vec::new();
-        if deleted {
-            states.push("deleted");
-        }
-        if status.get("allocation").present() {
-            states.push("allocated");
-            if !status.get("reservedFor").is_empty() {
-                states.push("reserved");
-            }
-        } else if !deleted {
-            states.push("pending");
-        }
-        vec![table::name(object), states.join(",").into(), table::age(object, now)]
+fn state_cell(claim: &Value) -> Value {
+    let root = At::root(claim);
+    let (metadata, status) = (root.get("metadata"), root.get("status"));
+    let deleted = metadata.get("deletionTimestamp").present();
+    let mut states = Vec::new();
+    if deleted {
+        states.push("deleted");
     }
+    if status.get("allocation").present() {
+        states.push("allocated");
+        if !status.get("reservedFor").is_empty() {
+            states.push("reserved");
+        }
+    } else if !deleted {
+        states.push("pending");
+    }
+    states.join(",").into()
 }
 
 impl Strategy for ResourceClaimTemplate {
@@ -262,11 +260,7 @@ impl Strategy for ResourceClaimTemplate {
         errors.done()
     }
 
-    fn returns_deleted(&self) -> bool {
-        true
-    }
-
-    fn columns(&self) -> Vec<Column> {
-        vec![name(), age()]
+    fn columns(&self) -> &[Column] {
+        NAME_AND_AGE
     }
 }

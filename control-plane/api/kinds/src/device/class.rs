@@ -1,7 +1,7 @@
 //! DeviceClasses.
 
 use super::{LIST_MAX, configuration, expressions, fits, selectors};
-use crate::columns::{age, name};
+use crate::columns::NAME_AND_AGE;
 use serde_json::Value;
 use skep_api::expressions::Expression;
 use skep_api::{Column, Context, Strategy};
@@ -37,15 +37,7 @@ impl Strategy for DeviceClass {
         expressions(&At::root(new).get("spec").get("selectors"))
     }
 
-    fn has_generation(&self) -> bool {
-        true
-    }
-
-    fn returns_deleted(&self) -> bool {
-        true
-    }
-
-    fn columns(&self) -> Vec<Column> {
-        vec![name(), age()]
+    fn columns(&self) -> &[Column] {
+        NAME_AND_AGE
     }
 }

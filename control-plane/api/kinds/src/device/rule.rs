@@ -1,10 +1,10 @@
 //! DeviceTaintRules (KEP-5055): an administrator's taint on the devices that a selector matches.
 
 use super::{driver_name, fits, label, pool_name, taint};
-use crate::columns::{age, name};
+use crate::columns::{AGE, NAME, Text, Timed, string};
 use jiff::Timestamp;
 use serde_json::Value;
-use skep_api::table::{self, column};
+use skep_api::table::since;
 use skep_api::{Column, Context, Strategy};
 use skep_object::FieldError;
 use skep_object::json::text;
@@ -71,33 +71,22 @@ impl Strategy for DeviceTaintRule {
         errors.done()
     }
 
-    fn has_generation(&self) -> bool {
-        true
+    fn columns(&self) -> &[Column] {
+        COLUMNS
     }
+}
 
-    fn returns_deleted(&self) -> bool {
-        true
-    }
+const COLUMNS: &[Column] = &[
+    NAME,
+    string("Key", "The key of the taint.", Text("/spec/taint/key")),
+    string("Value", "The value of the taint.", Text("/spec/taint/value")),
+    string("Effect", "The effect on claims that do not tolerate the taint.", Text("/spec/taint/effect")),
+    string("TimeAdded", "Time since the taint was added.", Timed(added_cell)),
+    AGE,
+];
 
-    fn columns(&self) -> Vec<Column> {
-        vec![
-            name(),
-            column("Key", "string", "The key of the taint."),
-            column("Value", "string", "The value of the taint."),
-            column("Effect", "string", "The effect on claims that do not tolerate the taint."),
-            column("TimeAdded", "string", "Time since the taint was added."),
-            age(),
-        ]
-    }
-
-    fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
-        let taint = &object["spec"]["taint"];
-        let added = taint["timeAdded"].as_str().map(|at| table::since(Some(at), now));
-        let mut cells = vec![table::name(object)];
-        cells.extend(["key", "value", "effect"].map(|field| text(taint, field).into()));
-        cells.extend([added.unwrap_or_default().into(), table::age(object, now)]);
-        cells
-    }
+fn added_cell(rule: &Value, now: Timestamp) -> Value {
+    rule["spec"]["taint"]["timeAdded"].as_str().map(|at| since(Some(at), now)).unwrap_or_default().into()
 }
 
 #[cfg(test)]

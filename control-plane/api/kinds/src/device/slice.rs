@@ -1,9 +1,8 @@
 //! ResourceSlices: the devices of a driver and the nodes that can use them.
 
 use super::{binding_conditions, driver_name, fits, label, pool_name, qualified_name, taint, unique};
-use crate::columns::{age, name};
+use crate::columns::{AGE, NAME, Text, string};
 use serde_json::Value;
-use skep_api::table::{self, column};
 use skep_api::{Column, Context, Strategy};
 use skep_object::names::{dns1123_label, dns1123_subdomain};
 use skep_object::validation::resources::quantity;
@@ -114,36 +113,18 @@ impl Strategy for ResourceSlice {
         )]
     }
 
-    fn has_generation(&self) -> bool {
-        true
-    }
-
-    fn returns_deleted(&self) -> bool {
-        true
-    }
-
-    fn columns(&self) -> Vec<Column> {
-        vec![
-            name(),
-            column("Node", "string", "The node that has the devices."),
-            column("Driver", "string", "The driver of the devices."),
-            column("Pool", "string", "The pool of the devices."),
-            age(),
-        ]
-    }
-
-    fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let root = At::root(object);
-        let spec = root.get("spec");
-        vec![
-            table::name(object),
-            spec.get("nodeName").text().into(),
-            spec.get("driver").text().into(),
-            spec.get("pool").get("name").text().into(),
-            table::age(object, now),
-        ]
+    fn columns(&self) -> &[Column] {
+        COLUMNS
     }
 }
+
+const COLUMNS: &[Column] = &[
+    NAME,
+    string("Node", "The node that has the devices.", Text("/spec/nodeName")),
+    string("Driver", "The driver of the devices.", Text("/spec/driver")),
+    string("Pool", "The pool of the devices.", Text("/spec/pool/name")),
+    AGE,
+];
 
 /// Validates the fields that select nodes, and returns the names of those that are set.
 fn node_fields(errors: &mut Errors, at: &At<'_, '_>, flags: &[&'static str]) -> Vec<String> {

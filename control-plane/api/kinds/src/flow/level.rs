@@ -2,9 +2,8 @@
 
 use super::conditions;
 use super::fixed::fixed_spec;
-use crate::columns::{age, name};
+use crate::columns::{AGE, Field, NAME, Text, string};
 use serde_json::Value;
-use skep_api::table::{self, column};
 use skep_api::{Column, Strategy};
 use skep_object::FieldError;
 use skep_object::validation::{At, Errors, same};
@@ -56,41 +55,37 @@ impl Strategy for PriorityLevelConfiguration {
         errors.done()
     }
 
-    fn has_generation(&self) -> bool {
-        true
+    fn columns(&self) -> &[Column] {
+        COLUMNS
     }
+}
 
-    fn columns(&self) -> Vec<Column> {
-        vec![
-            name(),
-            column("Type", "string", "Exempt or Limited."),
-            column("NominalConcurrencyShares", "string", "Nominal concurrency shares."),
-            column("Queues", "string", "Number of queues."),
-            column("HandSize", "string", "Number of queues that a flow can use."),
-            column("QueueLengthLimit", "string", "Maximum number of requests in a queue."),
-            age(),
-        ]
-    }
+const COLUMNS: &[Column] = &[
+    NAME,
+    string("Type", "Exempt or Limited.", Text("/spec/type")),
+    string(
+        "NominalConcurrencyShares",
+        "Nominal concurrency shares.",
+        Field("/spec/limited", |limited| number_cell(limited, "nominalConcurrencyShares")),
+    ),
+    string("Queues", "Number of queues.", Field(QUEUING, |q| number_cell(q, "queues"))),
+    string(
+        "HandSize",
+        "Number of queues that a flow can use.",
+        Field(QUEUING, |q| number_cell(q, "handSize")),
+    ),
+    string(
+        "QueueLengthLimit",
+        "Maximum number of requests in a queue.",
+        Field(QUEUING, |q| number_cell(q, "queueLengthLimit")),
+    ),
+    AGE,
+];
 
-    fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let root = At::root(object);
-        let spec = root.get("spec");
-        let limited = spec.get("limited");
-        let response = limited.get("limitResponse");
-        let queuing = response.get("queuing");
-        let number = |parent: &At<'_, '_>, field: &'static str| {
-            if parent.present() { parent.get(field).int().unwrap_or(0).into() } else { Value::from("<none>") }
-        };
-        vec![
-            table::name(object),
-            spec.get("type").text().into(),
-            number(&limited, "nominalConcurrencyShares"),
-            number(&queuing, "queues"),
-            number(&queuing, "handSize"),
-            number(&queuing, "queueLengthLimit"),
-            table::age(object, now),
-        ]
-    }
+const QUEUING: &str = "/spec/limited/limitResponse/queuing";
+
+fn number_cell(parent: &At<'_, '_>, field: &str) -> Value {
+    if parent.present() { parent.get(field).int().unwrap_or(0).into() } else { "<none>".into() }
 }
 
 fn check_spec(errors: &mut Errors, spec: &At<'_, '_>, name: &str) {

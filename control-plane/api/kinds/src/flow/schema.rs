@@ -2,9 +2,8 @@
 
 use super::conditions;
 use super::fixed::fixed_spec;
-use crate::columns::{age, name};
+use crate::columns::{AGE, Field, Int, NAME, Text, string};
 use serde_json::Value;
-use skep_api::table::{self, column};
 use skep_api::{Column, Strategy};
 use skep_object::FieldError;
 use skep_object::names::{dns1123_label, dns1123_subdomain};
@@ -58,36 +57,43 @@ impl Strategy for FlowSchema {
         errors.done()
     }
 
-    fn has_generation(&self) -> bool {
-        true
+    fn columns(&self) -> &[Column] {
+        COLUMNS
     }
+}
 
-    fn columns(&self) -> Vec<Column> {
-        vec![
-            name(),
-            column("PriorityLevel", "string", "The priority level of matching requests."),
-            column("MatchingPrecedence", "string", "Schemas with lower numbers are matched first."),
-            column("DistinguisherMethod", "string", "How requests are divided into flows."),
-            age(),
-            column("MissingPL", "string", "Whether the priority level does not exist."),
-        ]
-    }
+const COLUMNS: &[Column] = &[
+    NAME,
+    string(
+        "PriorityLevel",
+        "The priority level of matching requests.",
+        Text("/spec/priorityLevelConfiguration/name"),
+    ),
+    string(
+        "MatchingPrecedence",
+        "Schemas with lower numbers are matched first.",
+        Int("/spec/matchingPrecedence"),
+    ),
+    string(
+        "DistinguisherMethod",
+        "How requests are divided into flows.",
+        Field("/spec/distinguisherMethod", method_cell),
+    ),
+    AGE,
+    string(
+        "MissingPL",
+        "Whether the priority level does not exist.",
+        Field("/status/conditions", dangling_cell),
+    ),
+];
 
-    fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let root = At::root(object);
-        let (spec, status) = (root.get("spec"), root.get("status"));
-        let (level, method) = (spec.get("priorityLevelConfiguration"), spec.get("distinguisherMethod"));
-        let conditions = status.get("conditions");
-        let dangling = conditions.items().find(|c| c.get("type").text() == "Dangling");
-        vec![
-            table::name(object),
-            level.get("name").text().into(),
-            crate::columns::count(&spec.get("matchingPrecedence")),
-            if method.present() { method.get("type").text().into() } else { "<none>".into() },
-            table::age(object, now),
-            dangling.map_or("?".into(), |c| c.get("status").text().into()),
-        ]
-    }
+fn method_cell(method: &At<'_, '_>) -> Value {
+    if method.present() { method.get("type").text().into() } else { "<none>".into() }
+}
+
+fn dangling_cell(conditions: &At<'_, '_>) -> Value {
+    let dangling = conditions.items().find(|c| c.get("type").text() == "Dangling");
+    dangling.map_or("?".into(), |c| c.get("status").text().into())
 }
 
 fn precedence(errors: &mut Errors, at: &At<'_, '_>, name: &str) {

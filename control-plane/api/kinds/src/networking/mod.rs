@@ -1,8 +1,7 @@
 //! NetworkPolicies, Ingresses and their classes.
 
-use super::columns::{age, name};
+use super::columns::{AGE, Field, NAME, Text, Whole, name_column, name_of_class, selector_text, string};
 use serde_json::{Value, json};
-use skep_api::table::{self, column};
 use skep_api::{Column, Strategy};
 use skep_object::FieldError;
 use skep_object::names::{dns1123_label, dns1123_subdomain, path_segment};
@@ -64,23 +63,20 @@ impl Strategy for NetworkPolicy {
         warnings
     }
 
-    fn has_generation(&self) -> bool {
-        true
-    }
-
-    fn columns(&self) -> Vec<Column> {
-        vec![
-            name(),
-            column("Pod-Selector", "string", "Selector of the pods that the policy applies to."),
-            age(),
-        ]
-    }
-
-    fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let pods = selector::format(object.pointer("/spec/podSelector"));
-        vec![table::name(object), pods.into(), table::age(object, now)]
+    fn columns(&self) -> &[Column] {
+        POLICY_COLUMNS
     }
 }
+
+const POLICY_COLUMNS: &[Column] = &[
+    NAME,
+    string(
+        "Pod-Selector",
+        "Selector of the pods that the policy applies to.",
+        Field("/spec/podSelector", selector_text),
+    ),
+    AGE,
+];
 
 fn policy_port(errors: &mut Errors, at: &At<'_, '_>) {
     let (port, end) = (at.get("port"), at.get("endPort"));
@@ -233,36 +229,30 @@ impl Strategy for Ingress {
         errors.done()
     }
 
-    fn has_generation(&self) -> bool {
-        true
+    fn columns(&self) -> &[Column] {
+        INGRESS_COLUMNS
     }
+}
 
-    fn columns(&self) -> Vec<Column> {
-        vec![
-            name(),
-            column("Class", "string", "Name of the IngressClass."),
-            column("Hosts", "string", "Host names of requests."),
-            column("Address", "string", "Addresses of the load balancer."),
-            column("Ports", "string", "Open ports."),
-            age(),
-        ]
-    }
+const INGRESS_COLUMNS: &[Column] = &[
+    NAME,
+    string("Class", "Name of the IngressClass.", Field("/spec/ingressClassName", class_cell)),
+    string("Hosts", "Host names of requests.", Field("/spec/rules", |rules| hosts(rules).into())),
+    string(
+        "Address",
+        "Addresses of the load balancer.",
+        Field("/status/loadBalancer", |b| addresses(b).into()),
+    ),
+    string("Ports", "Open ports.", Field("/spec/tls", ports_cell)),
+    AGE,
+];
 
-    fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let root = At::root(object);
-        let (spec, status) = (root.get("spec"), root.get("status"));
-        let class = spec.get("ingressClassName");
-        let class = if class.present() { class.text() } else { "<none>" };
-        let ports = if !spec.get("tls").is_empty() { "80, 443" } else { "80" };
-        vec![
-            table::name(object),
-            class.into(),
-            hosts(&spec.get("rules")).into(),
-            addresses(&status.get("loadBalancer")).into(),
-            ports.into(),
-            table::age(object, now),
-        ]
-    }
+fn class_cell(class: &At<'_, '_>) -> Value {
+    if class.present() { class.text().into() } else { "<none>".into() }
+}
+
+fn ports_cell(tls: &At<'_, '_>) -> Value {
+    if tls.is_empty() { "80".into() } else { "80, 443".into() }
 }
 
 /// Validates a DNS name whose first label may be `*`.
@@ -422,38 +412,26 @@ impl Strategy for IngressClass {
         errors.done()
     }
 
-    fn has_generation(&self) -> bool {
-        true
+    fn columns(&self) -> &[Column] {
+        CLASS_COLUMNS
     }
+}
 
-    fn columns(&self) -> Vec<Column> {
-        vec![
-            name(),
-            column("Controller", "string", "The controller of the class."),
-            column("Parameters", "string", "Object with further parameters."),
-            age(),
-        ]
-    }
+const CLASS_COLUMNS: &[Column] = &[
+    name_column(Whole(|class| name_of_class(class, &[DEFAULT_INGRESS_CLASS]))),
+    string("Controller", "The controller of the class.", Text("/spec/controller")),
+    string("Parameters", "Object with further parameters.", Field("/spec/parameters", parameters_cell)),
+    AGE,
+];
 
-    fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let root = At::root(object);
-        let spec = root.get("spec");
-        let parameters = spec.get("parameters");
-        let shown = if parameters.present() {
-            let group = parameters.get("apiGroup");
-            let dot = if group.present() { "." } else { "" };
-            let (kind, name) = (parameters.get("kind").text(), parameters.get("name").text());
-            format!("{kind}{dot}{}/{name}", group.text())
-        } else {
-            "<none>".into()
-        };
-        vec![
-            super::columns::name_of_class(object, &[DEFAULT_INGRESS_CLASS]),
-            spec.get("controller").text().into(),
-            shown.into(),
-            table::age(object, now),
-        ]
+fn parameters_cell(parameters: &At<'_, '_>) -> Value {
+    if !parameters.present() {
+        return "<none>".into();
     }
+    let group = parameters.get("apiGroup");
+    let dot = if group.present() { "." } else { "" };
+    let (kind, name) = (parameters.get("kind").text(), parameters.get("name").text());
+    format!("{kind}{dot}{}/{name}", group.text()).into()
 }
 
 /// Validates a name with a domain prefix, such as `example.com/path`.

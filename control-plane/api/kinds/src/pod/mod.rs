@@ -197,18 +197,10 @@ impl Strategy for Pod {
         errors.done()
     }
 
-    fn has_generation(&self) -> bool {
-        true
-    }
-
     /// Binding a pod to a node does not change the generation.
     fn generation_changes(&self, new: &Value, old: &Value) -> bool {
         let node = "/spec/nodeName";
         same(new.pointer(node), old.pointer(node)) && desired_state_changed(new, old)
-    }
-
-    fn returns_deleted(&self) -> bool {
-        true
     }
 
     fn prepare_subresource_update(&self, subresource: &str, new: &mut Value, old: &Value) {
@@ -267,12 +259,8 @@ impl Strategy for Pod {
         }
     }
 
-    fn columns(&self) -> Vec<Column> {
-        print::columns()
-    }
-
-    fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        print::cells(object, now)
+    fn columns(&self) -> &[Column] {
+        print::COLUMNS
     }
 
     fn completion(&self, object: &Value) -> Option<(&'static str, &'static str)> {

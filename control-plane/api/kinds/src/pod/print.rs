@@ -1,29 +1,36 @@
 //! The table of `kubectl get pods`.
 
-use crate::columns::{age, name};
+use crate::columns::{AGE, Field, NAME, TextOr, Timed, Whole, string, text_or};
 use serde_json::Value;
 use skep_api::Column;
-use skep_api::table::{self, column, wide};
+use skep_api::table::human_duration;
 use skep_object::validation::At;
 
-pub(super) fn columns() -> Vec<Column> {
-    vec![
-        name(),
-        column("Ready", "string", "The aggregate readiness state of this pod for accepting traffic."),
-        column("Status", "string", "The aggregate status of the containers in this pod."),
-        column(
-            "Restarts",
-            "string",
-            "The number of times the containers in this pod have been restarted and when the last container in this \
-             pod has restarted.",
-        ),
-        age(),
-        wide("IP", "string", "IP address allocated to the pod."),
-        wide("Node", "string", "The node on which the pod is scheduled."),
-        wide("Nominated Node", "string", "The node on which the pod waits for preempted pods to terminate."),
-        wide("Readiness Gates", "string", "Fulfilled readiness gates, and their total number."),
-    ]
-}
+pub(super) const COLUMNS: &[Column] = &[
+    NAME,
+    string("Ready", "The aggregate readiness state of this pod for accepting traffic.", Whole(ready_cell)),
+    string(
+        "Status",
+        "The aggregate status of the containers in this pod.",
+        Whole(|pod| summary(pod).reason.into()),
+    ),
+    string(
+        "Restarts",
+        "The number of times the containers in this pod have been restarted and when the last container in this \
+         pod has restarted.",
+        Timed(|pod, now| summary(pod).restarts.text(now).into()),
+    ),
+    AGE,
+    string("IP", "IP address allocated to the pod.", Field("/status/podIPs", ip_cell)).wide(),
+    string("Node", "The node on which the pod is scheduled.", TextOr("/spec/nodeName", "<none>")).wide(),
+    string(
+        "Nominated Node",
+        "The node on which the pod waits for preempted pods to terminate.",
+        TextOr("/status/nominatedNodeName", "<none>"),
+    )
+    .wide(),
+    string("Readiness Gates", "Fulfilled readiness gates, and their total number.", Whole(gates_cell)).wide(),
+];
 
 /// The number of container restarts, and when the last container terminated.
 #[derive(Default)]
@@ -44,7 +51,7 @@ impl Restarts {
     fn text(&self, now: jiff::Timestamp) -> String {
         match self.last.filter(|_| self.count != 0) {
             Some(at) => {
-                let ago = table::human_duration(now.as_second() - at.as_second());
+                let ago = human_duration(now.as_second() - at.as_second());
                 format!("{} ({ago} ago)", self.count)
             }
             None => self.count.to_string(),
@@ -52,26 +59,15 @@ impl Restarts {
     }
 }
 
-pub(super) fn cells(pod: &Value, now: jiff::Timestamp) -> Vec<Value> {
+fn ready_cell(pod: &Value) -> Value {
     let root = At::root(pod);
-    let (metadata, spec, status) = (root.get("metadata"), root.get("spec"), root.get("status"));
-    let (ready, reason, restarts) = summary(&metadata, &spec, &status);
+    let spec = root.get("spec");
     let sidecars = spec.get("initContainers").items().filter(is_sidecar).count();
-    let total = spec.get("containers").len() + sidecars;
-    let or_none = |text: &str| -> Value { if text.is_empty() { "<none>".into() } else { text.into() } };
-    let ips = status.get("podIPs");
-    let ip = ips.items().next().map(|ip| ip.get("ip").text().to_owned()).unwrap_or_default();
-    vec![
-        table::name(pod),
-        format!("{ready}/{total}").into(),
-        reason.into(),
-        restarts.text(now).into(),
-        table::age(pod, now),
-        or_none(&ip),
-        or_none(spec.get("nodeName").text()),
-        or_none(status.get("nominatedNodeName").text()),
-        readiness_gates(&spec, &status).into(),
-    ]
+    format!("{}/{}", summary(pod).ready, spec.get("containers").len() + sidecars).into()
+}
+
+fn ip_cell(ips: &At<'_, '_>) -> Value {
+    text_or(ips.items().next().map_or("", |ip| ip.get("ip").text()), "<none>")
 }
 
 /// Reason and message for the row of a finished pod.
@@ -105,7 +101,15 @@ fn ended_text(ended: &At<'_, '_>) -> String {
 }
 
 /// Ready containers, the pod's state, and restarts.
-fn summary(metadata: &At<'_, '_>, spec: &At<'_, '_>, status: &At<'_, '_>) -> (usize, String, Restarts) {
+struct Summary {
+    ready: usize,
+    reason: String,
+    restarts: Restarts,
+}
+
+fn summary(pod: &Value) -> Summary {
+    let root = At::root(pod);
+    let (metadata, spec, status) = (root.get("metadata"), root.get("spec"), root.get("status"));
     let phase = status.get("phase").text();
     let own_reason = status.get("reason").text();
     let mut reason = if own_reason.is_empty() { phase } else { own_reason }.to_owned();
@@ -148,7 +152,7 @@ fn summary(metadata: &At<'_, '_>, spec: &At<'_, '_>, status: &At<'_, '_>) -> (us
         initializing = true;
         break;
     }
-    if !initializing || condition_is_true(status, "Initialized") {
+    if !initializing || condition_is_true(&status, "Initialized") {
         restarts = of_sidecars;
         let (mut running, mut error) = (false, String::new());
         let containers = status.get("containerStatuses");
@@ -171,7 +175,7 @@ fn summary(metadata: &At<'_, '_>, spec: &At<'_, '_>, status: &At<'_, '_>) -> (us
             }
         }
         if reason == "Completed" {
-            if running && condition_is_true(status, "Ready") {
+            if running && condition_is_true(&status, "Ready") {
                 reason = "Running".into();
             } else if !error.is_empty() {
                 reason = error;
@@ -187,14 +191,16 @@ fn summary(metadata: &At<'_, '_>, spec: &At<'_, '_>, status: &At<'_, '_>) -> (us
             reason = "Terminating".into();
         }
     }
-    (ready, reason, restarts)
+    Summary { ready, reason, restarts }
 }
 
-fn readiness_gates(spec: &At<'_, '_>, status: &At<'_, '_>) -> String {
+fn gates_cell(pod: &Value) -> Value {
+    let root = At::root(pod);
+    let (spec, status) = (root.get("spec"), root.get("status"));
     let gates = spec.get("readinessGates");
     if gates.is_empty() {
         return "<none>".into();
     }
-    let met = gates.items().filter(|g| condition_is_true(status, g.get("conditionType").text())).count();
-    format!("{met}/{}", gates.len())
+    let met = gates.items().filter(|g| condition_is_true(&status, g.get("conditionType").text())).count();
+    format!("{met}/{}", gates.len()).into()
 }

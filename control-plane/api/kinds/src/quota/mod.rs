@@ -3,9 +3,8 @@
 #[cfg(test)]
 mod tests;
 
-use super::columns::{age, name};
+use super::columns::{AGE, Field, NAME, string};
 use serde_json::Value;
-use skep_api::table::{self, column};
 use skep_api::{Column, Strategy};
 use skep_object::FieldError;
 use skep_object::budget::MAX_MESSAGES;
@@ -182,38 +181,31 @@ impl Strategy for ResourceQuota {
         ["cpu", "memory", "storage", "ephemeral-storage"].into_iter().filter_map(exceeding).collect()
     }
 
-    fn returns_deleted(&self) -> bool {
-        true
+    fn columns(&self) -> &[Column] {
+        COLUMNS
     }
+}
 
-    fn columns(&self) -> Vec<Column> {
-        vec![
-            name(),
-            column("Request", "string", "Used and allowed requests and object counts."),
-            column("Limit", "string", "Used and allowed limits."),
-            age(),
-        ]
-    }
+const COLUMNS: &[Column] = &[
+    NAME,
+    string(
+        "Request",
+        "Used and allowed requests and object counts.",
+        Field("status", |s| usage_cell(s, false)),
+    ),
+    string("Limit", "Used and allowed limits.", Field("status", |s| usage_cell(s, true))),
+    AGE,
+];
 
-    fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let root = At::root(object);
-        let status = root.get("status");
-        let used = status.get("used");
-        let (mut requests, mut limits) = (Vec::new(), Vec::new());
-        let text = |value: Option<&Value>| {
-            skep_object::validation::resources::quantity(value)
-                .map_or("0".to_owned(), |amount| amount.to_string())
-        };
-        for (name, hard) in status.get("hard").entries() {
-            let shown = format!("{name}: {}/{}", text(used.key(name).value()), text(hard.value()));
-            let list = if name.starts_with("limits.") { &mut limits } else { &mut requests };
-            list.push(shown);
-        }
-        vec![
-            table::name(object),
-            requests.join(", ").into(),
-            limits.join(", ").into(),
-            table::age(object, now),
-        ]
-    }
+/// The used and the allowed amount of the limits, or of all other resources.
+fn usage_cell(status: &At<'_, '_>, of_limits: bool) -> Value {
+    let (used, hard) = (status.get("used"), status.get("hard"));
+    let text = |value: Option<&Value>| {
+        skep_object::validation::resources::quantity(value)
+            .map_or("0".to_owned(), |amount| amount.to_string())
+    };
+    let chosen = hard.entries().filter(|(name, _)| name.starts_with("limits.") == of_limits);
+    let shown =
+        chosen.map(|(name, hard)| format!("{name}: {}/{}", text(used.key(name).value()), text(hard.value())));
+    shown.collect::<Vec<_>>().join(", ").into()
 }

@@ -133,20 +133,8 @@ impl Strategy for Service {
         dns1123_label(name, prefix)
     }
 
-    fn create_on_update(&self) -> bool {
-        true
-    }
-
-    fn returns_deleted(&self) -> bool {
-        true
-    }
-
-    fn columns(&self) -> Vec<Column> {
-        print::columns()
-    }
-
-    fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        print::cells(object, now)
+    fn columns(&self) -> &[Column] {
+        print::COLUMNS
     }
 }
 

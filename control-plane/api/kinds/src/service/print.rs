@@ -1,41 +1,32 @@
 //! The table of `kubectl get services`.
 
-use crate::columns::{age, label_text, name};
+use crate::columns::{AGE, Field, NAME, Text, Whole, label_text, string, text_or};
 use serde_json::Value;
 use skep_api::Column;
-use skep_api::table::{self, column, wide};
 use skep_object::validation::At;
 use std::collections::BTreeSet;
 
-pub(super) fn columns() -> Vec<Column> {
-    vec![
-        name(),
-        column("Type", "string", "Type of the Service."),
-        column("Cluster-IP", "string", "Cluster IP."),
-        column("External-IP", "string", "External IPs."),
-        column("Port(s)", "string", "Ports with node ports and protocols."),
-        age(),
-        wide("Selector", "string", "Label selector of the pods."),
-    ]
+pub(super) const COLUMNS: &[Column] = &[
+    NAME,
+    string("Type", "Type of the Service.", Text("/spec/type")),
+    string("Cluster-IP", "Cluster IP.", Field("/spec/clusterIPs", cluster_ip)),
+    string("External-IP", "External IPs.", Whole(|service| external_ip(service).into())),
+    string(
+        "Port(s)",
+        "Ports with node ports and protocols.",
+        Field("spec", |spec| text_or(&ports(spec), "<none>")),
+    ),
+    AGE,
+    string("Selector", "Label selector of the pods.", Field("/spec/selector", label_text)).wide(),
+];
+
+fn cluster_ip(list: &At<'_, '_>) -> Value {
+    text_or(list.texts().next().unwrap_or_default(), "<none>")
 }
 
-pub(super) fn cells(service: &Value, now: jiff::Timestamp) -> Vec<Value> {
+fn external_ip(service: &Value) -> String {
     let root = At::root(service);
     let spec = root.get("spec");
-    let or_none = |text: String| -> Value { if text.is_empty() { "<none>".into() } else { text.into() } };
-    let first = spec.get("clusterIPs").texts().next().unwrap_or_default().to_owned();
-    vec![
-        table::name(service),
-        spec.get("type").text().into(),
-        or_none(first),
-        external_ip(&root, &spec).into(),
-        or_none(ports(&spec)),
-        table::age(service, now),
-        label_text(&spec.get("selector")),
-    ]
-}
-
-fn external_ip(root: &At<'_, '_>, spec: &At<'_, '_>) -> String {
     let own: Vec<&str> = spec.get("externalIPs").texts().collect();
     let or = |list: Vec<String>, other: &str| if list.is_empty() { other.to_owned() } else { list.join(",") };
     let own = own.into_iter().map(str::to_owned);

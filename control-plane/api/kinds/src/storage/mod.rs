@@ -1,9 +1,11 @@
 //! StorageClasses, CSI drivers, and their data about nodes, capacity and attachments.
 
-use super::columns::{age, name};
+use super::columns::{
+    AGE, Field, IsTrue, Len, NAME, Text, TextOr, Whole, boolean, integer, joined, name_column, name_of_class,
+    of_each, quantity_or, string, text_or,
+};
 use crate::warnings::{old_keys, old_label};
 use serde_json::Value;
-use skep_api::table::{self, column};
 use skep_api::{Column, Strategy};
 use skep_object::names::dns1123_subdomain;
 use skep_object::validation::resources::quantity;
@@ -107,37 +109,23 @@ impl Strategy for StorageClass {
         warnings
     }
 
-    fn returns_deleted(&self) -> bool {
-        true
-    }
-
-    fn columns(&self) -> Vec<Column> {
-        vec![
-            name(),
-            column("Provisioner", "string", "The provisioner of volumes."),
-            column("ReclaimPolicy", "string", "What happens to a released volume."),
-            column("VolumeBindingMode", "string", "When a volume is provisioned and bound."),
-            column("AllowVolumeExpansion", "string", "Whether volumes can be expanded."),
-            age(),
-        ]
-    }
-
-    fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let root = At::root(object);
-        let or = |field: &'static str, other: &'static str| match root.get(field).text() {
-            "" => Value::from(other),
-            text => text.into(),
-        };
-        vec![
-            super::columns::name_of_class(object, DEFAULT_STORAGE_CLASS),
-            root.get("provisioner").text().into(),
-            or("reclaimPolicy", "Delete"),
-            or("volumeBindingMode", "Immediate"),
-            root.get("allowVolumeExpansion").is_true().into(),
-            table::age(object, now),
-        ]
+    fn columns(&self) -> &[Column] {
+        CLASS_COLUMNS
     }
 }
+
+const CLASS_COLUMNS: &[Column] = &[
+    name_column(Whole(|class| name_of_class(class, DEFAULT_STORAGE_CLASS))),
+    string("Provisioner", "The provisioner of volumes.", Text("provisioner")),
+    string("ReclaimPolicy", "What happens to a released volume.", TextOr("reclaimPolicy", "Delete")),
+    string(
+        "VolumeBindingMode",
+        "When a volume is provisioned and bound.",
+        TextOr("volumeBindingMode", "Immediate"),
+    ),
+    string("AllowVolumeExpansion", "Whether volumes can be expanded.", IsTrue("allowVolumeExpansion")),
+    AGE,
+];
 
 /// The required node labels, by key.
 fn topology<'v>(errors: &mut Errors, expressions: &At<'v, '_>) -> BTreeMap<&'v str, BTreeSet<&'v str>> {
@@ -188,19 +176,13 @@ impl Strategy for VolumeAttributesClass {
         errors.done()
     }
 
-    fn returns_deleted(&self) -> bool {
-        true
-    }
-
-    fn columns(&self) -> Vec<Column> {
-        vec![name(), column("DriverName", "string", "The driver of the class."), age()]
-    }
-
-    fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let driver = At::root(object).get("driverName").text().into();
-        vec![table::name(object), driver, table::age(object, now)]
+    fn columns(&self) -> &[Column] {
+        ATTRIBUTES_COLUMNS
     }
 }
+
+const ATTRIBUTES_COLUMNS: &[Column] =
+    &[NAME, string("DriverName", "The driver of the class.", Text("driverName")), AGE];
 
 /// CSIDrivers.
 #[derive(Debug, Default)]
@@ -258,11 +240,6 @@ impl Strategy for CsiDriver {
         errors.done()
     }
 
-    /// New objects have no generation; the first change sets it.
-    fn begins_with_generation(&self) -> bool {
-        false
-    }
-
     fn warnings(&self, new: &Value, old: Option<&Value>) -> Vec<String> {
         let (tokens, secrets) = ("/spec/tokenRequests", "/spec/serviceAccountTokenInSecrets");
         let requests_tokens =
@@ -277,55 +254,48 @@ impl Strategy for CsiDriver {
         vec![format!("spec.serviceAccountTokenInSecrets {why}")]
     }
 
-    fn has_generation(&self) -> bool {
-        true
+    fn columns(&self) -> &[Column] {
+        DRIVER_COLUMNS
     }
+}
 
-    fn unconditional_update(&self) -> bool {
-        false
-    }
+const DRIVER_COLUMNS: &[Column] = &[
+    NAME,
+    boolean(
+        "AttachRequired",
+        "Whether volumes must be attached before mounting.",
+        Field("/spec/attachRequired", |attach| (!attach.present() || attach.is_true()).into()),
+    ),
+    boolean(
+        "PodInfoOnMount",
+        "Whether the driver receives information about the pod on mount.",
+        IsTrue("/spec/podInfoOnMount"),
+    ),
+    boolean(
+        "StorageCapacity",
+        "Whether the driver reports storage capacity.",
+        IsTrue("/spec/storageCapacity"),
+    ),
+    string(
+        "TokenRequests",
+        "Audiences of the tokens that the driver requests.",
+        Field("/spec/tokenRequests", audiences_cell),
+    ),
+    boolean(
+        "RequiresRepublish",
+        "Whether volumes are published again periodically.",
+        IsTrue("/spec/requiresRepublish"),
+    ),
+    string(
+        "Modes",
+        "Volume lifecycle modes of the driver.",
+        Field("/spec/volumeLifecycleModes", |modes| text_or(&joined(modes), "<none>")),
+    ),
+    AGE,
+];
 
-    fn returns_deleted(&self) -> bool {
-        true
-    }
-
-    fn columns(&self) -> Vec<Column> {
-        vec![
-            name(),
-            column("AttachRequired", "boolean", "Whether volumes must be attached before mounting."),
-            column(
-                "PodInfoOnMount",
-                "boolean",
-                "Whether the driver receives information about the pod on mount.",
-            ),
-            column("StorageCapacity", "boolean", "Whether the driver reports storage capacity."),
-            column("TokenRequests", "string", "Audiences of the tokens that the driver requests."),
-            column("RequiresRepublish", "boolean", "Whether volumes are published again periodically."),
-            column("Modes", "string", "Volume lifecycle modes of the driver."),
-            age(),
-        ]
-    }
-
-    fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let root = At::root(object);
-        let spec = root.get("spec");
-        let requests = spec.get("tokenRequests");
-        let audiences: Vec<&str> = requests.items().map(|request| request.get("audience").text()).collect();
-        let tokens = if requests.present() { audiences.join(",") } else { "<unset>".into() };
-        let modes = spec.get("volumeLifecycleModes").texts().collect::<Vec<_>>().join(",");
-        let is = |field: &'static str| Value::from(spec.get(field).is_true());
-        let attach = spec.get("attachRequired");
-        vec![
-            table::name(object),
-            (!attach.present() || attach.is_true()).into(),
-            is("podInfoOnMount"),
-            is("storageCapacity"),
-            tokens.into(),
-            is("requiresRepublish"),
-            if modes.is_empty() { "<none>".into() } else { modes.into() },
-            table::age(object, now),
-        ]
-    }
+fn audiences_cell(requests: &At<'_, '_>) -> Value {
+    if requests.present() { of_each(requests, "audience") } else { "<unset>".into() }
 }
 
 /// CSINodes.
@@ -385,24 +355,13 @@ impl Strategy for CsiNode {
         errors.done()
     }
 
-    fn unconditional_update(&self) -> bool {
-        false
-    }
-
-    fn returns_deleted(&self) -> bool {
-        true
-    }
-
-    fn columns(&self) -> Vec<Column> {
-        vec![name(), column("Drivers", "integer", "Number of drivers on the node."), age()]
-    }
-
-    fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let root = At::root(object);
-        let drivers = root.get("spec").get("drivers").len();
-        vec![table::name(object), drivers.into(), table::age(object, now)]
+    fn columns(&self) -> &[Column] {
+        NODE_COLUMNS
     }
 }
+
+const NODE_COLUMNS: &[Column] =
+    &[NAME, integer("Drivers", "Number of drivers on the node.", Len("/spec/drivers")), AGE];
 
 /// CSIStorageCapacities.
 #[derive(Debug, Default)]
@@ -435,27 +394,16 @@ impl Strategy for CsiStorageCapacity {
         warnings
     }
 
-    fn unconditional_update(&self) -> bool {
-        false
-    }
-
-    fn columns(&self) -> Vec<Column> {
-        vec![
-            name(),
-            column("StorageClassName", "string", "The StorageClass."),
-            column("Capacity", "string", "The available capacity."),
-        ]
-    }
-
-    fn cells(&self, object: &Value, _now: jiff::Timestamp) -> Vec<Value> {
-        let root = At::root(object);
-        let capacity = match quantity(root.get("capacity").value()) {
-            Some(amount) => amount.to_string(),
-            None => "<unset>".into(),
-        };
-        vec![table::name(object), root.get("storageClassName").text().into(), capacity.into()]
+    fn columns(&self) -> &[Column] {
+        CAPACITY_COLUMNS
     }
 }
+
+const CAPACITY_COLUMNS: &[Column] = &[
+    NAME,
+    string("StorageClassName", "The StorageClass.", Text("storageClassName")),
+    string("Capacity", "The available capacity.", Field("capacity", |at| quantity_or(at, "<unset>"))),
+];
 
 /// VolumeAttachments.
 #[derive(Debug, Default)]
@@ -501,38 +449,19 @@ impl Strategy for VolumeAttachment {
         errors.done()
     }
 
-    fn unconditional_update(&self) -> bool {
-        false
-    }
-
-    fn returns_deleted(&self) -> bool {
-        true
-    }
-
-    fn columns(&self) -> Vec<Column> {
-        vec![
-            name(),
-            column("Attacher", "string", "The driver that attaches the volume."),
-            column("PV", "string", "The volume."),
-            column("Node", "string", "The node."),
-            column("Attached", "boolean", "Whether it is attached."),
-            age(),
-        ]
-    }
-
-    fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let root = At::root(object);
-        let (spec, status) = (root.get("spec"), root.get("status"));
-        vec![
-            table::name(object),
-            spec.get("attacher").text().into(),
-            spec.get("source").get("persistentVolumeName").text().into(),
-            spec.get("nodeName").text().into(),
-            status.get("attached").is_true().into(),
-            table::age(object, now),
-        ]
+    fn columns(&self) -> &[Column] {
+        ATTACHMENT_COLUMNS
     }
 }
+
+const ATTACHMENT_COLUMNS: &[Column] = &[
+    NAME,
+    string("Attacher", "The driver that attaches the volume.", Text("/spec/attacher")),
+    string("PV", "The volume.", Text("/spec/source/persistentVolumeName")),
+    string("Node", "The node.", Text("/spec/nodeName")),
+    boolean("Attached", "Whether it is attached.", IsTrue("/status/attached")),
+    AGE,
+];
 
 /// Validates the driver's results for an attachment.
 fn attachment(errors: &mut Errors, root: &At<'_, '_>) {

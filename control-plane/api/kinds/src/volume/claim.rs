@@ -1,10 +1,9 @@
 //! PersistentVolumeClaims.
 
 use super::{access_modes, class_names, modes_text, or_unset, phase};
-use crate::columns::{age, name};
+use crate::columns::{AGE, Field, NAME, Text, Whole, string};
 use crate::warnings::fraction;
 use serde_json::{Map, Value, json};
-use skep_api::table::{self, column, wide};
 use skep_api::{Column, Context, Strategy};
 use skep_object::names::{dns1123_label, dns1123_subdomain};
 use skep_object::validation::resources::quantity;
@@ -270,47 +269,39 @@ impl Strategy for PersistentVolumeClaim {
         errors.done()
     }
 
-    fn returns_deleted(&self) -> bool {
-        true
+    fn columns(&self) -> &[Column] {
+        COLUMNS
     }
+}
 
-    fn columns(&self) -> Vec<Column> {
-        vec![
-            name(),
-            column("Status", "string", "Phase of the claim."),
-            column("Volume", "string", "The volume that the claim is bound to."),
-            column("Capacity", "string", "Capacity of the volume."),
-            column("Access Modes", "string", "Access modes of the volume."),
-            column("StorageClass", "string", "StorageClass of the pvc"),
-            column("VolumeAttributesClass", "string", "VolumeAttributesClass of the pvc"),
-            age(),
-            wide("VolumeMode", "string", "Filesystem or block device."),
-        ]
+const COLUMNS: &[Column] = &[
+    NAME,
+    string("Status", "Phase of the claim.", Whole(phase)),
+    string("Volume", "The volume that the claim is bound to.", Text("/spec/volumeName")),
+    string("Capacity", "Capacity of the volume.", Whole(capacity_cell)),
+    string("Access Modes", "Access modes of the volume.", Whole(modes_cell)),
+    string("StorageClass", "StorageClass of the pvc", Whole(|claim| class_of(claim).into())),
+    string(
+        "VolumeAttributesClass",
+        "VolumeAttributesClass of the pvc",
+        Field("/spec/volumeAttributesClassName", or_unset),
+    ),
+    AGE,
+    string("VolumeMode", "Filesystem or block device.", Field("/spec/volumeMode", or_unset)).wide(),
+];
+
+fn capacity_cell(claim: &Value) -> Value {
+    match At::root(claim).get("spec").get("volumeName").text() {
+        "" => "".into(),
+        _ => quantity_at(claim, "/status/capacity/storage").to_string().into(),
     }
+}
 
-    fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let root = At::root(object);
-        let (spec, status) = (root.get("spec"), root.get("status"));
-        let volume = spec.get("volumeName").text();
-        let (capacity, modes) = if volume.is_empty() {
-            ("".into(), "".into())
-        } else {
-            (
-                quantity_at(object, "/status/capacity/storage").to_string().into(),
-                modes_text(&status.get("accessModes")),
-            )
-        };
-        vec![
-            table::name(object),
-            phase(object),
-            volume.into(),
-            capacity,
-            modes,
-            class_of(object).into(),
-            or_unset(&spec.get("volumeAttributesClassName")),
-            table::age(object, now),
-            or_unset(&spec.get("volumeMode")),
-        ]
+fn modes_cell(claim: &Value) -> Value {
+    let root = At::root(claim);
+    match root.get("spec").get("volumeName").text() {
+        "" => "".into(),
+        _ => modes_text(&root.get("status").get("accessModes")),
     }
 }
 

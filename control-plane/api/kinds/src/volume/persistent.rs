@@ -1,9 +1,8 @@
 //! PersistentVolumes.
 
 use super::{access_modes, class_names, modes_text, or_unset, phase};
-use crate::columns::{age, name};
+use crate::columns::{AGE, Field, NAME, Text, Whole, pair, quantity_or, string};
 use serde_json::{Value, json};
-use skep_api::table::{self, column, wide};
 use skep_api::{Column, Context, Strategy};
 use skep_object::FieldError;
 use skep_object::json::annotation;
@@ -268,47 +267,33 @@ impl Strategy for PersistentVolume {
         warnings
     }
 
-    fn returns_deleted(&self) -> bool {
-        true
-    }
-
-    fn columns(&self) -> Vec<Column> {
-        vec![
-            name(),
-            column("Capacity", "string", "Capacity of the volume."),
-            column("Access Modes", "string", "Access modes of the volume."),
-            column("Reclaim Policy", "string", "What happens to the volume when it is released."),
-            column("Status", "string", "Phase of the volume."),
-            column("Claim", "string", "The claim that the volume is bound to."),
-            column("StorageClass", "string", "StorageClass of the pv"),
-            column("VolumeAttributesClass", "string", "VolumeAttributesClass of the pv"),
-            column("Reason", "string", "The reason of a failure."),
-            age(),
-            wide("VolumeMode", "string", "Filesystem or block device."),
-        ]
-    }
-
-    fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let root = At::root(object);
-        let (spec, status) = (root.get("spec"), root.get("status"));
-        let claim = spec.get("claimRef");
-        let claim = match claim.present() {
-            true => format!("{}/{}", claim.get("namespace").text(), claim.get("name").text()),
-            false => String::new(),
-        };
-        let capacity = quantity(spec.get("capacity").get("storage").value());
-        vec![
-            table::name(object),
-            capacity.map_or("0".to_owned(), |amount| amount.to_string()).into(),
-            modes_text(&spec.get("accessModes")),
-            spec.get("persistentVolumeReclaimPolicy").text().into(),
-            phase(object),
-            claim.into(),
-            class_of(object).into(),
-            or_unset(&spec.get("volumeAttributesClassName")),
-            status.get("reason").text().into(),
-            table::age(object, now),
-            or_unset(&spec.get("volumeMode")),
-        ]
+    fn columns(&self) -> &[Column] {
+        COLUMNS
     }
 }
+
+const COLUMNS: &[Column] = &[
+    NAME,
+    string("Capacity", "Capacity of the volume.", Field("/spec/capacity/storage", |at| quantity_or(at, "0"))),
+    string("Access Modes", "Access modes of the volume.", Field("/spec/accessModes", modes_text)),
+    string(
+        "Reclaim Policy",
+        "What happens to the volume when it is released.",
+        Text("/spec/persistentVolumeReclaimPolicy"),
+    ),
+    string("Status", "Phase of the volume.", Whole(phase)),
+    string(
+        "Claim",
+        "The claim that the volume is bound to.",
+        Field("/spec/claimRef", |claim| pair(claim, "namespace", "name", "")),
+    ),
+    string("StorageClass", "StorageClass of the pv", Whole(|volume| class_of(volume).into())),
+    string(
+        "VolumeAttributesClass",
+        "VolumeAttributesClass of the pv",
+        Field("/spec/volumeAttributesClassName", or_unset),
+    ),
+    string("Reason", "The reason of a failure.", Text("/status/reason")),
+    AGE,
+    string("VolumeMode", "Filesystem or block device.", Field("/spec/volumeMode", or_unset)).wide(),
+];

@@ -1,9 +1,8 @@
 //! DaemonSets (`pkg/apis/apps/validation`, `pkg/registry/apps/daemonset`).
 
 use super::{exceeds_100_percent, is_zero, number_or_percent, template};
-use crate::columns::{age, count, label_text, name, selected, selected_cells};
+use crate::columns::{AGE, CONTAINERS, Field, IMAGES, Int, NAME, SELECTOR, integer, label_text, string};
 use serde_json::{Value, json};
-use skep_api::table::{self, column};
 use skep_api::{Column, Context, Strategy};
 use skep_object::FieldError;
 use skep_object::validation::{At, Errors, same, selector};
@@ -126,48 +125,28 @@ impl Strategy for DaemonSet {
         super::template_warnings(new, old)
     }
 
-    fn has_generation(&self) -> bool {
-        true
-    }
-
-    fn columns(&self) -> Vec<Column> {
-        let [names, images, selector] = selected();
-        vec![
-            name(),
-            column("Desired", "integer", "Nodes that should run the pod."),
-            column("Current", "integer", "Nodes that run the pod as they should."),
-            column("Ready", "integer", "Nodes with a ready pod."),
-            column("Up-to-date", "integer", "Nodes whose pod has the latest template."),
-            column("Available", "integer", "Nodes with an available pod."),
-            column("Node Selector", "string", "Node selector of the pods."),
-            age(),
-            names,
-            images,
-            selector,
-        ]
-    }
-
-    fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let root = At::root(object);
-        let (spec, status) = (root.get("spec"), root.get("status"));
-        let (template, [names, images, selector]) = (spec.get("template"), selected_cells(&spec));
-        let pod = template.get("spec");
-        let number = |field: &str| count(&status.get(field));
-        vec![
-            table::name(object),
-            number("desiredNumberScheduled"),
-            number("currentNumberScheduled"),
-            number("numberReady"),
-            number("updatedNumberScheduled"),
-            number("numberAvailable"),
-            label_text(&pod.get("nodeSelector")),
-            table::age(object, now),
-            names,
-            images,
-            selector,
-        ]
+    fn columns(&self) -> &[Column] {
+        COLUMNS
     }
 }
+
+const COLUMNS: &[Column] = &[
+    NAME,
+    integer("Desired", "Nodes that should run the pod.", Int("/status/desiredNumberScheduled")),
+    integer("Current", "Nodes that run the pod as they should.", Int("/status/currentNumberScheduled")),
+    integer("Ready", "Nodes with a ready pod.", Int("/status/numberReady")),
+    integer("Up-to-date", "Nodes whose pod has the latest template.", Int("/status/updatedNumberScheduled")),
+    integer("Available", "Nodes with an available pod.", Int("/status/numberAvailable")),
+    string(
+        "Node Selector",
+        "Node selector of the pods.",
+        Field("/spec/template/spec/nodeSelector", label_text),
+    ),
+    AGE,
+    CONTAINERS,
+    IMAGES,
+    SELECTOR,
+];
 
 fn validate_spec(errors: &mut Errors, spec: &At<'_, '_>) {
     let selector = spec.get("selector");

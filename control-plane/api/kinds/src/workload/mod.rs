@@ -6,10 +6,9 @@ mod statefulset;
 pub use daemonset::DaemonSet;
 pub use statefulset::StatefulSet;
 
-use super::columns::{age, container_cells, count, name, selected, selected_cells};
+use super::columns::{AGE, CONTAINERS, Field, IMAGES, Int, NAME, SELECTOR, Whole, integer, string};
 use super::pod;
 use serde_json::Value;
-use skep_api::table::{self, column};
 use skep_api::{Column, Strategy};
 use skep_object::FieldError;
 use skep_object::names::dns1123_label;
@@ -150,7 +149,7 @@ pub(crate) fn keeps_generation(new: &Value, old: Option<&Value>) -> bool {
 fn collisions(errors: &mut Errors, status: &At<'_, '_>, before: &At<'_, '_>) {
     let at = status.get("collisionCount");
     if before.get("collisionCount").int().is_some_and(|before| at.int().unwrap_or(-1) < before) {
-        errors.push(FieldError::invalid(at.path(), count(&at), "cannot be decremented"));
+        errors.push(FieldError::invalid(at.path(), at.int().unwrap_or(0).into(), "cannot be decremented"));
     }
 }
 
@@ -240,47 +239,33 @@ impl Strategy for Deployment {
         [name_warnings(new, old), template_warnings(new, old)].concat()
     }
 
-    fn has_generation(&self) -> bool {
-        true
-    }
-
     /// A change of annotations increments the generation too, because they are copied to ReplicaSets.
     fn generation_changes(&self, new: &Value, old: &Value) -> bool {
         let annotations = "/metadata/annotations";
         desired_state_changed(new, old) || !same(new.pointer(annotations), old.pointer(annotations))
     }
 
-    fn columns(&self) -> Vec<Column> {
-        let [names, images, selector] = selected();
-        vec![
-            name(),
-            column("Ready", "string", "Number of the pod with ready state"),
-            column("Up-to-date", "string", "Pods with the latest template."),
-            column("Available", "string", "Pods that are available."),
-            age(),
-            names,
-            images,
-            selector,
-        ]
+    fn columns(&self) -> &[Column] {
+        DEPLOYMENT_COLUMNS
     }
+}
 
-    fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let root = At::root(object);
-        let (spec, status) = (root.get("spec"), root.get("status"));
-        let number = |at: At<'_, '_>| at.int().unwrap_or(0);
-        let ready = format!("{}/{}", number(status.get("readyReplicas")), number(spec.get("replicas")));
-        let [names, images, selector] = selected_cells(&spec);
-        vec![
-            table::name(object),
-            ready.into(),
-            count(&status.get("updatedReplicas")),
-            count(&status.get("availableReplicas")),
-            table::age(object, now),
-            names,
-            images,
-            selector,
-        ]
-    }
+const DEPLOYMENT_COLUMNS: &[Column] = &[
+    NAME,
+    READY,
+    string("Up-to-date", "Pods with the latest template.", Int("/status/updatedReplicas")),
+    string("Available", "Pods that are available.", Int("/status/availableReplicas")),
+    AGE,
+    CONTAINERS,
+    IMAGES,
+    SELECTOR,
+];
+
+const READY: Column = string("Ready", "Number of the pod with ready state", Whole(ready_cell));
+
+fn ready_cell(object: &Value) -> Value {
+    let number = |part: &str, field: &str| At::root(object).get(part).get(field).int().unwrap_or(0);
+    format!("{}/{}", number("status", "readyReplicas"), number("spec", "replicas")).into()
 }
 
 fn deployment_strategy(errors: &mut Errors, at: &At<'_, '_>) {
@@ -313,23 +298,6 @@ fn same_selector(new: &Value, old: &Value) -> Vec<FieldError> {
     let (new, old) = (At::root(new), At::root(old));
     errors.immutable(&new.get("spec").get("selector"), &old.get("spec").get("selector"));
     errors.done()
-}
-
-/// The cells of a ReplicaSet or ReplicationController, with the selector as text.
-pub(crate) fn replica_cells(object: &Value, now: jiff::Timestamp, selector: Value) -> Vec<Value> {
-    let root = At::root(object);
-    let (spec, status) = (root.get("spec"), root.get("status"));
-    let [names, images] = container_cells(&spec.get("template"));
-    vec![
-        table::name(object),
-        count(&spec.get("replicas")),
-        count(&status.get("replicas")),
-        count(&status.get("readyReplicas")),
-        table::age(object, now),
-        names,
-        images,
-        selector,
-    ]
 }
 
 /// ReplicaSets.
@@ -379,28 +347,25 @@ impl Strategy for ReplicaSet {
         [name_warnings(new, old), template_warnings(new, old)].concat()
     }
 
-    fn has_generation(&self) -> bool {
-        true
+    fn columns(&self) -> &[Column] {
+        REPLICA_SET_COLUMNS
     }
+}
 
-    fn columns(&self) -> Vec<Column> {
-        let [names, images, selector] = selected();
-        vec![
-            name(),
-            column("Desired", "integer", "Desired number of pods."),
-            column("Current", "integer", "Current number of pods."),
-            column("Ready", "integer", "Ready pods."),
-            age(),
-            names,
-            images,
-            selector,
-        ]
-    }
+const REPLICA_SET_COLUMNS: &[Column] = &replica_columns(SELECTOR);
 
-    fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let selector = selector::format(object.pointer("/spec/selector"));
-        replica_cells(object, now, selector.into())
-    }
+/// The columns of ReplicaSets and ReplicationControllers, whose selectors have different forms.
+pub(crate) const fn replica_columns(selector: Column) -> [Column; 8] {
+    [
+        NAME,
+        integer("Desired", "Desired number of pods.", Int("/spec/replicas")),
+        integer("Current", "Current number of pods.", Int("/status/replicas")),
+        integer("Ready", "Ready pods.", Int("/status/readyReplicas")),
+        AGE,
+        CONTAINERS,
+        IMAGES,
+        selector,
+    ]
 }
 
 /// ControllerRevisions: immutable snapshots of a controller's state.
@@ -436,32 +401,25 @@ impl Strategy for ControllerRevision {
         errors.done()
     }
 
-    fn columns(&self) -> Vec<Column> {
-        vec![
-            name(),
-            column("Controller", "string", "Controller of the object"),
-            column("Revision", "string", "Revision number."),
-            age(),
-        ]
+    fn columns(&self) -> &[Column] {
+        REVISION_COLUMNS
     }
+}
 
-    fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let root = At::root(object);
-        let metadata = root.get("metadata");
-        let owners = metadata.get("ownerReferences");
-        let owner = owners.items().find(|o| o.get("controller").is_true()).map(|o| {
-            let version = o.get("apiVersion").text();
-            let group = version.split_once('/').map_or(String::new(), |(group, _)| format!(".{group}"));
-            let kind = o.get("kind").text().to_lowercase();
-            format!("{kind}{group}/{}", o.get("name").text())
-        });
-        vec![
-            table::name(object),
-            owner.unwrap_or_else(|| "<none>".into()).into(),
-            count(&root.get("revision")),
-            table::age(object, now),
-        ]
-    }
+const REVISION_COLUMNS: &[Column] = &[
+    NAME,
+    string("Controller", "Controller of the object", Field("/metadata/ownerReferences", controller_cell)),
+    string("Revision", "Revision number.", Int("revision")),
+    AGE,
+];
+
+fn controller_cell(owners: &At<'_, '_>) -> Value {
+    owners.items().find(|o| o.get("controller").is_true()).map_or("<none>".into(), |o| {
+        let version = o.get("apiVersion").text();
+        let group = version.split_once('/').map_or(String::new(), |(group, _)| format!(".{group}"));
+        let kind = o.get("kind").text().to_lowercase();
+        format!("{kind}{group}/{}", o.get("name").text()).into()
+    })
 }
 
 #[cfg(test)]

@@ -1,10 +1,9 @@
 //! StatefulSets (`pkg/apis/apps/validation`, `pkg/registry/apps/statefulset`).
 
 use super::{exceeds_100_percent, is_zero, number_or_percent, template};
-use crate::columns::{age, container_cells, containers, count, name};
+use crate::columns::{AGE, CONTAINERS, IMAGES, NAME};
 use crate::volume;
 use serde_json::{Map, Value, json};
-use skep_api::table::{self, column};
 use skep_api::{Column, Strategy};
 use skep_object::FieldError;
 use skep_object::names::dns1123_label;
@@ -121,23 +120,12 @@ impl Strategy for StatefulSet {
         warnings
     }
 
-    fn has_generation(&self) -> bool {
-        true
-    }
-
-    fn columns(&self) -> Vec<Column> {
-        let [names, images] = containers();
-        vec![name(), column("Ready", "string", "Number of the pod with ready state"), age(), names, images]
-    }
-
-    fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let root = At::root(object);
-        let (spec, status) = (root.get("spec"), root.get("status"));
-        let ready = format!("{}/{}", count(&status.get("readyReplicas")), count(&spec.get("replicas")));
-        let [names, images] = container_cells(&spec.get("template"));
-        vec![table::name(object), ready.into(), table::age(object, now), names, images]
+    fn columns(&self) -> &[Column] {
+        COLUMNS
     }
 }
+
+const COLUMNS: &[Column] = &[NAME, super::READY, AGE, CONTAINERS, IMAGES];
 
 /// The default strategy is a rolling update of all pods.
 fn default_strategy(spec: &mut Map<String, Value>) {

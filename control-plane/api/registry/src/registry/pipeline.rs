@@ -9,7 +9,7 @@ use crate::hooks::{Operation, TxnExtras, WriteRequest};
 use serde_json::Value;
 use skep_api::resource::update::update_errors;
 use skep_api::schema::{FieldValidation, apply_defaults_of, drop_unavailable, forget_empty_lists};
-use skep_api::{Context, apply};
+use skep_api::{Context, Flag, apply};
 use skep_kinds::changed_prefix;
 use skep_object::decode::{MAX_LEVELS, levels};
 use skep_object::validation::metadata;
@@ -65,7 +65,7 @@ impl<'a> Write<'a> {
         self,
         warnings: &mut Vec<String>,
     ) -> Result<Result<Arc<Object>, Conflict>, Status> {
-        let compiles = self.call.row.strategy.compiles() && self.call.subresource.is_empty();
+        let compiles = self.call.row.has(Flag::Compiles) && self.call.subresource.is_empty();
         let bytes = if compiles { large::LARGEST / 2 } else { VALUE_BYTES * budget::values(&self.new) };
         let (registry, user) = (self.registry, self.call.user);
         registry.large.run(user, bytes, pin!(self.steps(warnings))).await
@@ -151,6 +151,7 @@ impl<'a> Write<'a> {
         // Compared after admission, which may have restored the old value.
         if let Some(old) = self.old_tree()
             && self.call.subresource != "status"
+            && self.call.row.has(Flag::Generation)
             && self.call.row.strategy.generation_changes(&self.new, old)
         {
             meta::bump_generation(&mut self.new);

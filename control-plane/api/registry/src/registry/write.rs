@@ -11,6 +11,7 @@ use crate::hooks::{Operation, TxnExtras, WriteRequest};
 use bytes::Bytes;
 use futures::FutureExt;
 use serde_json::Value;
+use skep_api::Flag;
 use skep_api::apply::{self, Writer};
 use skep_api::schema::{Schema, Schemas};
 use skep_object::time::rfc3339;
@@ -160,7 +161,8 @@ impl Registry {
             owners::remove_duplicates(&mut body, Cause::Request, warnings);
         }
         let (now, uid) = (jiff::Timestamp::now(), uuid::Uuid::new_v4().to_string());
-        meta::fill_create(&mut body, &uid, now, row.strategy.begins_with_generation());
+        let has_generation = row.has(Flag::Generation) && !row.has(Flag::NoInitialGeneration);
+        meta::fill_create(&mut body, &uid, now, has_generation);
 
         let base = meta::text(&body, "generateName").to_owned();
         let generated = meta::text(&body, "name").is_empty() && !base.is_empty();
@@ -234,7 +236,7 @@ impl Registry {
         meta::require_name(&body, call.name)?;
         meta::check_name(&mut body, call.name)?;
         if call.subresource.is_empty()
-            && call.row.strategy.create_on_update()
+            && call.row.has(Flag::CreateOnUpdate)
             && self.caches.latest(call.row, call.namespace, call.name)?.is_none()
         {
             let uid = meta::text(&body, "uid");
@@ -323,7 +325,7 @@ impl Registry {
             Expected::Revision(revision) if revision != current.revision() => {
                 return Err(Status::stale(&call.row.group_resource(), call.name));
             }
-            Expected::Any if !call.row.strategy.unconditional_update() => {
+            Expected::Any if call.row.has(Flag::ConditionalUpdate) => {
                 let why = "must be specified for an update";
                 let error = FieldError::invalid("metadata.resourceVersion", 0.into(), why);
                 // Upstream names the resource where other errors have the kind.

@@ -5,8 +5,8 @@ use super::definition::{PrinterColumn, Version};
 use super::jsonpath::JsonPath;
 use super::lazy::LazySchema;
 use super::{validate_embedded, validate_lists, validate_value};
-use crate::resource::{Context, Strategy};
-use crate::table::{self, Column};
+use crate::resource::{Context, Flag, Strategy};
+use crate::table::{self, Cell, Column};
 use serde_json::Value;
 use skep_object::field::FieldErrorKind;
 use skep_object::validation::text::qualified_name;
@@ -20,10 +20,13 @@ pub struct CustomStrategy {
     gvk: GroupVersionKind,
     version: Version,
     schema: Arc<LazySchema>,
-    columns: Vec<(Column, JsonPath)>,
+    columns: Vec<Column>,
 }
 
 impl CustomStrategy {
+    /// The flags of all custom kinds.
+    pub const FLAGS: &'static [Flag] = &[Flag::Generation, Flag::ConditionalUpdate];
+
     /// The strategy of a version with this schema.
     pub fn new(gvk: GroupVersionKind, version: &Version, schema: Arc<LazySchema>) -> Self {
         let age = PrinterColumn {
@@ -35,10 +38,8 @@ impl CustomStrategy {
         };
         let given = if version.columns.is_empty() { std::slice::from_ref(&age) } else { &version.columns };
         // Like upstream, only the columns before the first invalid path are shown.
-        let columns = given
-            .iter()
-            .map_while(|column| Some((table_column(column), JsonPath::parse(&column.json_path)?)));
-        CustomStrategy { gvk, version: version.clone(), schema, columns: columns.collect() }
+        let columns = std::iter::once(table::NAME).chain(given.iter().map_while(table_column)).collect();
+        CustomStrategy { gvk, version: version.clone(), schema, columns }
     }
 
     /// Errors in types, values and scale.
@@ -111,18 +112,24 @@ fn invalid((path, value, why): (String, Value, String)) -> FieldError {
     FieldError::invalid(path.as_str(), value, why)
 }
 
-fn table_column(column: &PrinterColumn) -> Column {
+/// The column for a printer column; `None` if its path is invalid.
+fn table_column(column: &PrinterColumn) -> Option<Column> {
+    let (path, kind) = (JsonPath::parse(&column.json_path)?, column.kind.clone());
     let description = match column.description.as_str() {
         "" => format!("Custom resource definition column (in JSONPath format): {}", column.json_path),
         text => text.to_owned(),
     };
-    Column {
+    Some(Column {
         name: column.name.clone().into(),
         kind: column.kind.clone().into(),
         format: column.format.clone().into(),
         description: description.into(),
         priority: column.priority,
-    }
+        cell: Cell::Custom(Box::new(move |object, now| match path.find(object).first() {
+            Some(value) => cell(&kind, value, now),
+            None => Value::Null,
+        })),
+    })
 }
 
 /// The warnings for a finalizer that is not a qualified name or has no domain.
@@ -245,10 +252,6 @@ impl Strategy for CustomStrategy {
         finalizers(new).difference(&before).flat_map(|name| finalizer_warnings(name)).collect()
     }
 
-    fn has_generation(&self) -> bool {
-        true
-    }
-
     /// Everything except metadata counts; the status is unchanged here if it is a subresource.
     fn generation_changes(&self, new: &Value, old: &Value) -> bool {
         let (Some(new), Some(old)) = (new.as_object(), old.as_object()) else { return new != old };
@@ -258,20 +261,7 @@ impl Strategy for CustomStrategy {
             || new.iter().any(|(key, value)| key != "metadata" && old.get(key) != Some(value))
     }
 
-    fn unconditional_update(&self) -> bool {
-        false
-    }
-
-    fn columns(&self) -> Vec<Column> {
-        let name = table::column("Name", "string", "Name must be unique within a namespace.");
-        std::iter::once(name).chain(self.columns.iter().map(|(column, _)| column.clone())).collect()
-    }
-
-    fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        let cells = self.columns.iter().map(|(column, path)| match path.find(object).first() {
-            Some(value) => cell(&column.kind, value, now),
-            None => Value::Null,
-        });
-        std::iter::once(table::name(object)).chain(cells).collect()
+    fn columns(&self) -> &[Column] {
+        &self.columns
     }
 }

@@ -26,6 +26,27 @@ pub enum Scope {
     Namespaced,
 }
 
+/// A way in which the generic code treats a kind differently from others.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Flag {
+    /// `metadata.generation` counts the updates for which [`Strategy::generation_changes`] holds.
+    Generation,
+    /// Despite [`Flag::Generation`], new objects have no generation; the first change sets it.
+    NoInitialGeneration,
+    /// An update may create the object (`AllowCreateOnUpdate`).
+    CreateOnUpdate,
+    /// An update needs a resource version (the opposite of `AllowUnconditionalUpdate`).
+    ConditionalUpdate,
+    /// The garbage collector does not handle dependents, so no deletion waits for it.
+    NoDependents,
+    /// Deletion orphans dependents by default (`DefaultGarbageCollectionPolicy`).
+    OrphansDependents,
+    /// Deletion returns the deleted object instead of a Status (`ReturnDeletedObject`).
+    ReturnsDeleted,
+    /// Validation compiles schemas, which may take long even for a small object.
+    Compiles,
+}
+
 /// A subresource.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Subresource {
@@ -130,34 +151,10 @@ pub trait Strategy: Send + Sync + 'static {
         skep_object::names::dns1123_subdomain(name, prefix)
     }
 
-    /// Whether validation compiles schemas, which may take long even for a small object.
-    fn compiles(&self) -> bool {
-        false
-    }
-
-    /// Whether `metadata.generation` counts changes outside of metadata and status.
-    fn has_generation(&self) -> bool {
-        false
-    }
-
-    /// Whether an update of the main resource increments the generation.
+    /// Whether an update of the main resource increments the generation, if the kind has [`Flag::Generation`]. By default, changes
+    /// outside of metadata and status do.
     fn generation_changes(&self, new: &Value, old: &Value) -> bool {
-        self.has_generation() && skep_object::validation::metadata::desired_state_changed(new, old)
-    }
-
-    /// Whether an update may create the object (`AllowCreateOnUpdate`).
-    fn create_on_update(&self) -> bool {
-        false
-    }
-
-    /// Whether an update without a resource version is accepted (`AllowUnconditionalUpdate`).
-    fn unconditional_update(&self) -> bool {
-        true
-    }
-
-    /// Whether new objects have a generation.
-    fn begins_with_generation(&self) -> bool {
-        self.has_generation()
+        skep_object::validation::metadata::desired_state_changed(new, old)
     }
 
     /// Grace period of a deletion in seconds; `None` if objects of this kind are deleted at once.
@@ -173,24 +170,9 @@ pub trait Strategy: Send + Sync + 'static {
     /// Updates an object whose deletion was requested but is delayed, such as a Namespace's phase.
     fn prepare_delete(&self, _object: &mut Value) {}
 
-    /// Whether the garbage collector handles dependents. If not, no deletion waits for it.
-    fn has_dependents(&self) -> bool {
-        true
-    }
-
-    /// Whether deletion orphans dependents by default (`DefaultGarbageCollectionPolicy`).
-    fn orphans_dependents(&self) -> bool {
-        false
-    }
-
     /// The warning for a deletion that does not say what happens to dependents.
     fn default_deletion_warning(&self) -> Option<&'static str> {
         None
-    }
-
-    /// Whether deletion returns the deleted object instead of a Status (`ReturnDeletedObject`).
-    fn returns_deleted(&self) -> bool {
-        false
     }
 
     /// Restores what an update of a subresource other than `status` must not change; by default the status.
@@ -204,13 +186,14 @@ pub trait Strategy: Send + Sync + 'static {
     }
 
     /// Columns of `kubectl get`, starting with the name.
-    fn columns(&self) -> Vec<Column> {
-        crate::table::default_columns()
+    fn columns(&self) -> &[Column] {
+        crate::table::DEFAULT_COLUMNS
     }
 
-    /// The cells of an object, one per column.
+    /// The cells of an object, one per column. Only a kind that shows the columns of another version overrides this, to convert
+    /// the object first.
     fn cells(&self, object: &Value, now: jiff::Timestamp) -> Vec<Value> {
-        crate::table::default_cells(object, now)
+        self.columns().iter().map(|column| column.cell.of(object, now)).collect()
     }
 
     /// Reason and message if the object has run to completion, so that clients can show its row as less important.
@@ -366,6 +349,8 @@ pub struct Resource {
     /// Where and in which version objects are stored, if that differs. `None` for nearly all rows, whose stored JSON is served
     /// directly.
     pub stored: Option<Stored>,
+    /// Its flags: see [`Resource::has`].
+    pub flags: &'static [Flag],
     /// The kind's behaviour.
     pub strategy: Arc<dyn Strategy>,
     /// Set for custom kinds.
@@ -384,6 +369,11 @@ impl Resource {
     /// Group and plural name.
     pub fn group_resource(&self) -> GroupResource {
         GroupResource { group: self.gvk.group.clone(), resource: self.plural.clone() }
+    }
+
+    /// Whether the kind has this flag.
+    pub fn has(&self, flag: Flag) -> bool {
+        self.flags.contains(&flag)
     }
 
     /// The resource below which the objects are stored and cached.

@@ -9,7 +9,7 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesOrdered;
 use futures::{FutureExt, StreamExt};
 use serde_json::Value;
-use skep_api::Resource;
+use skep_api::{Flag, Resource};
 use skep_client::{DeleteOptions, Propagation};
 use skep_object::time::rfc3339;
 use skep_object::{GroupResource, Object, Status};
@@ -122,7 +122,7 @@ fn mark(object: &mut Value, now: jiff::Timestamp, grace: i64) {
 
 /// The propagation policy: the requested one, that of the object's finalizers (none), or that of its kind.
 fn policy(row: &Resource, object: &Value, options: &DeleteOptions) -> Option<Propagation> {
-    if !row.strategy.has_dependents() {
+    if row.has(Flag::NoDependents) {
         return Some(Propagation::Background);
     }
     if options.propagation.is_some() {
@@ -132,7 +132,7 @@ fn policy(row: &Resource, object: &Value, options: &DeleteOptions) -> Option<Pro
         .pointer("/metadata/finalizers")
         .and_then(Value::as_array)
         .is_some_and(|list| list.iter().filter_map(Value::as_str).any(|f| f == ORPHAN || f == FOREGROUND));
-    (row.strategy.orphans_dependents() && !has_policy).then_some(Propagation::Orphan)
+    (row.has(Flag::OrphansDependents) && !has_policy).then_some(Propagation::Orphan)
 }
 
 /// Sets the garbage collector's finalizers according to the policy; without a policy they stay.

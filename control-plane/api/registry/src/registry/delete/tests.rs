@@ -43,10 +43,11 @@ fn object_without_grace_or_finalizers_is_deleted_at_once() {
 
 #[test]
 fn deletion_without_dependents_ignores_the_policy() {
-    let events = row(skep_kinds::small::Event);
+    let table = skep_kinds::table();
+    let events = table.get("", "v1", "events").unwrap();
     for policy in [Propagation::Foreground, Propagation::Orphan] {
         let object = json!({"metadata": {"name": "a", "finalizers": ["foregroundDeletion"]}});
-        assert_eq!(step(&events, &object, &options(None, Some(policy)), at(0)), Step::Remove);
+        assert_eq!(step(events, &object, &options(None, Some(policy)), at(0)), Step::Remove);
     }
 }
 

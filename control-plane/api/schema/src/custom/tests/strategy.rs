@@ -1,7 +1,7 @@
 //! The strategy of a served version: status, generation, columns and scale.
 
 use super::*;
-use crate::resource::{Context, Strategy};
+use crate::resource::{Context, Flag, Strategy};
 
 fn now() -> jiff::Timestamp {
     "2026-05-01T12:00:00Z".parse().unwrap()
@@ -40,7 +40,7 @@ fn updates_keep_the_status_if_it_is_a_subresource() {
 #[test]
 fn generation_counts_changes_except_metadata() {
     let strategy = custom(free(), json!({})).strategy;
-    assert!(strategy.has_generation());
+    assert!(CustomStrategy::FLAGS.contains(&Flag::Generation));
     let old = json!({"metadata": {"name": "a"}, "spec": {"x": ""}, "status": {}});
     for (new, counts) in [
         (json!({"metadata": {"name": "b"}, "spec": {"x": ""}, "status": {}}), false),
