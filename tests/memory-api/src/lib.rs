@@ -12,8 +12,8 @@ use futures::StreamExt;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use skep_client::{
-    Client, Collection, DeleteOptions, Informer, ListOptions, ObjectList, Patch, Target, WatchEvent,
-    WatchOptions, WatchStream, WriteOptions,
+    Answer, Client, Collection, DeleteOptions, Informer, ListOptions, ObjectList, Patch, Request, Target,
+    WatchEvent, WatchOptions, WatchStream,
 };
 use skep_macros::dyn_async;
 use skep_object::{GroupResource, Object, Reason, Status};
@@ -295,7 +295,28 @@ impl Api {
 
 #[dyn_async]
 impl Client for Api {
-    async fn get(&self, target: &Target) -> Result<Arc<Object>, Status> {
+    async fn request(&self, request: Request<'_>) -> Result<Answer, Status> {
+        match request {
+            Request::Get(target) | Request::CreateSubresource(target, ..) => {
+                self.serve_get(target).await.map(Answer::Object)
+            }
+            Request::List(collection, options) => self.serve_list(collection, options).map(Answer::List),
+            Request::Watch(collection, options) => {
+                self.serve_watch(collection, options).await.map(Answer::Watch)
+            }
+            Request::Create(collection, body, _) => self.serve_create(collection, body).map(Answer::Object),
+            Request::Update(target, body, _) => self.serve_update(target, body).map(Answer::Object),
+            Request::Patch(target, patch, _) => self.serve_patch(target, patch).await.map(Answer::Object),
+            Request::Delete(target, options) => {
+                self.serve_delete(target, options).await.map(|()| Answer::Deleted)
+            }
+            Request::DeleteCollection(..) => Err(Status::method_not_allowed()),
+        }
+    }
+}
+
+impl Api {
+    async fn serve_get(&self, target: &Target) -> Result<Arc<Object>, Status> {
         self.state.lock().requests.reads += 1;
         let overlaps = self.state.lock().script.reads_overlap;
         if overlaps {
@@ -307,7 +328,7 @@ impl Client for Api {
         self.state.lock().writable("get", &key(target), None, None)
     }
 
-    async fn list(&self, collection: &Collection, options: &ListOptions) -> Result<ObjectList, Status> {
+    fn serve_list(&self, collection: &Collection, options: &ListOptions) -> Result<ObjectList, Status> {
         let (mut state, fields) = (self.state.lock(), &options.field_selector);
         state.requests.listed_from.push(options.continue_token.clone());
         if let Some(response) = state.script.lists.pop_front() {
@@ -326,7 +347,11 @@ impl Client for Api {
         })
     }
 
-    async fn watch(&self, collection: &Collection, options: &WatchOptions) -> Result<WatchStream, Status> {
+    async fn serve_watch(
+        &self,
+        collection: &Collection,
+        options: &WatchOptions,
+    ) -> Result<WatchStream, Status> {
         let (scripted, silence) = {
             let mut state = self.state.lock();
             state.requests.watched_from.push(options.revision);
@@ -373,12 +398,7 @@ impl Client for Api {
         Ok(events.boxed())
     }
 
-    async fn create(
-        &self,
-        to: &Collection,
-        mut body: Value,
-        _: &WriteOptions,
-    ) -> Result<Arc<Object>, Status> {
+    fn serve_create(&self, to: &Collection, mut body: Value) -> Result<Arc<Object>, Status> {
         let target = to.object(body["metadata"]["name"].as_str().unwrap_or_default());
         let mut key = key(&target);
         let exists = self.state.lock().writable("create", &key, None, None);
@@ -396,16 +416,7 @@ impl Client for Api {
         }
     }
 
-    async fn create_subresource(
-        &self,
-        target: &Target,
-        _: Value,
-        _: &WriteOptions,
-    ) -> Result<Arc<Object>, Status> {
-        self.get(target).await
-    }
-
-    async fn update(&self, target: &Target, body: Value, _: &WriteOptions) -> Result<Arc<Object>, Status> {
+    fn serve_update(&self, target: &Target, body: Value) -> Result<Arc<Object>, Status> {
         self.change(|state| {
             let key = key(target);
             let (uid, revision) =
@@ -415,7 +426,7 @@ impl Client for Api {
         })
     }
 
-    async fn patch(&self, target: &Target, patch: &Patch, _: &WriteOptions) -> Result<Arc<Object>, Status> {
+    async fn serve_patch(&self, target: &Target, patch: &Patch) -> Result<Arc<Object>, Status> {
         self.state.lock().requests.patches.push(patch.body().clone());
         self.answers("patch", target).await;
         self.change(|state| {
@@ -428,22 +439,13 @@ impl Client for Api {
         })
     }
 
-    async fn delete(&self, target: &Target, options: &DeleteOptions) -> Result<Option<Arc<Object>>, Status> {
+    async fn serve_delete(&self, target: &Target, options: &DeleteOptions) -> Result<(), Status> {
         self.answers("delete", target).await;
         self.change(|state| {
             let (key, revision) = (key(target), options.revision.map(|revision| revision.to_string()));
             state.writable("delete", &key, options.uid.as_deref(), revision.as_deref())?;
             state.remove(&key);
-            Ok(None)
+            Ok(())
         })
-    }
-
-    async fn delete_collection(
-        &self,
-        _: &Collection,
-        _: &ListOptions,
-        _: &DeleteOptions,
-    ) -> Result<(), Status> {
-        Err(Status::method_not_allowed())
     }
 }

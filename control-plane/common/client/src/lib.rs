@@ -18,8 +18,8 @@ pub mod placement;
 pub mod pod_cidrs;
 pub mod queue;
 pub mod release;
+pub mod request;
 pub mod servers;
-pub mod target;
 pub mod text;
 pub mod typed;
 
@@ -30,8 +30,9 @@ pub use net::{Config, ConfigError, Credentials, HttpClient, Overrides, SERVICE_A
 pub use options::{DeleteOptions, ListOptions, Patch, Propagation, WatchOptions, WriteOptions};
 pub use pod_cidrs::PodCidrs;
 pub use queue::WorkQueue;
+pub use request::{Answer, AnswerFuture, Request};
 pub use servers::KnownServers;
-pub use target::{Collection, Target};
+pub use skep_object::{Collection, Target};
 pub use typed::ClientExt;
 
 use futures::stream::BoxStream;
@@ -79,6 +80,8 @@ pub type WatchStream = BoxStream<'static, Result<WatchEvent, Status>>;
 /// The Kubernetes API for scheduler, controllers and agents. Implementations: in process (with the same request chain, except
 /// authentication) and over HTTPS. Errors are the server's [`Status`], whose methods tell a missing object or a conflict from a failure.
 ///
+/// An implementation provides only [`Client::request`]. Callers use the verbs, which are written in terms of it.
+///
 /// ```
 /// use skep_client::{Client, Collection, WriteOptions};
 ///
@@ -93,55 +96,94 @@ pub type WatchStream = BoxStream<'static, Result<WatchEvent, Status>>;
 /// ```
 #[dyn_async]
 pub trait Client: Send + Sync + 'static {
+    /// Carries out a request. The variants of [`Request`] say which answer each of them must get.
+    async fn request(&self, request: Request<'_>) -> Result<Answer, Status>;
+
     /// Reads an object or a subresource of one.
-    async fn get(&self, target: &Target) -> Result<Arc<Object>, Status>;
+    fn get<'a>(&'a self, target: &'a Target) -> AnswerFuture<'a, Arc<Object>> {
+        AnswerFuture::new(self.request(Request::Get(target)), Answer::into_object)
+    }
 
     /// Lists a collection.
-    async fn list(&self, collection: &Collection, options: &ListOptions) -> Result<ObjectList, Status>;
+    fn list<'a>(
+        &'a self,
+        collection: &'a Collection,
+        options: &'a ListOptions,
+    ) -> AnswerFuture<'a, ObjectList> {
+        AnswerFuture::new(self.request(Request::List(collection, options)), Answer::into_list)
+    }
 
     /// Watches a collection.
-    async fn watch(&self, collection: &Collection, options: &WatchOptions) -> Result<WatchStream, Status>;
+    fn watch<'a>(
+        &'a self,
+        collection: &'a Collection,
+        options: &'a WatchOptions,
+    ) -> AnswerFuture<'a, WatchStream> {
+        AnswerFuture::new(self.request(Request::Watch(collection, options)), Answer::into_watch)
+    }
 
     /// Creates an object; `apiVersion`, `kind` and `metadata.namespace` may be left out of the body.
-    async fn create(
-        &self,
-        collection: &Collection,
+    fn create<'a>(
+        &'a self,
+        collection: &'a Collection,
         body: Value,
-        options: &WriteOptions,
-    ) -> Result<Arc<Object>, Status>;
+        options: &'a WriteOptions,
+    ) -> AnswerFuture<'a, Arc<Object>> {
+        AnswerFuture::new(self.request(Request::Create(collection, body, options)), Answer::into_object)
+    }
 
     /// Posts to a subresource of an object: `binding`, `token`, `eviction`.
-    async fn create_subresource(
-        &self,
-        target: &Target,
+    fn create_subresource<'a>(
+        &'a self,
+        target: &'a Target,
         body: Value,
-        options: &WriteOptions,
-    ) -> Result<Arc<Object>, Status>;
+        options: &'a WriteOptions,
+    ) -> AnswerFuture<'a, Arc<Object>> {
+        AnswerFuture::new(
+            self.request(Request::CreateSubresource(target, body, options)),
+            Answer::into_object,
+        )
+    }
 
     /// Replaces an object, or its subresource. A `metadata.resourceVersion` in the body is a precondition.
-    async fn update(
-        &self,
-        target: &Target,
+    fn update<'a>(
+        &'a self,
+        target: &'a Target,
         body: Value,
-        options: &WriteOptions,
-    ) -> Result<Arc<Object>, Status>;
+        options: &'a WriteOptions,
+    ) -> AnswerFuture<'a, Arc<Object>> {
+        AnswerFuture::new(self.request(Request::Update(target, body, options)), Answer::into_object)
+    }
 
     /// Patches an object, or its subresource.
-    async fn patch(
-        &self,
-        target: &Target,
-        patch: &Patch,
-        options: &WriteOptions,
-    ) -> Result<Arc<Object>, Status>;
+    fn patch<'a>(
+        &'a self,
+        target: &'a Target,
+        patch: &'a Patch,
+        options: &'a WriteOptions,
+    ) -> AnswerFuture<'a, Arc<Object>> {
+        AnswerFuture::new(self.request(Request::Patch(target, patch, options)), Answer::into_object)
+    }
 
     /// Deletes an object. Returns the object if its deletion is pending (grace period, finalizers), none if it is deleted.
-    async fn delete(&self, target: &Target, options: &DeleteOptions) -> Result<Option<Arc<Object>>, Status>;
+    fn delete<'a>(
+        &'a self,
+        target: &'a Target,
+        options: &'a DeleteOptions,
+    ) -> AnswerFuture<'a, Option<Arc<Object>>> {
+        AnswerFuture::new(self.request(Request::Delete(target, options)), Answer::into_deletion)
+    }
 
     /// Deletes all objects of a collection that match the selectors.
-    async fn delete_collection(
-        &self,
-        collection: &Collection,
-        selectors: &ListOptions,
-        options: &DeleteOptions,
-    ) -> Result<(), Status>;
+    fn delete_collection<'a>(
+        &'a self,
+        collection: &'a Collection,
+        selectors: &'a ListOptions,
+        options: &'a DeleteOptions,
+    ) -> AnswerFuture<'a, ()> {
+        AnswerFuture::new(
+            self.request(Request::DeleteCollection(collection, selectors, options)),
+            Answer::into_deleted,
+        )
+    }
 }

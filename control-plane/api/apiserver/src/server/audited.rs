@@ -7,14 +7,10 @@ use crate::http::table::IncludeObject;
 use crate::server::ApiServer;
 use futures::StreamExt;
 use http::header::USER_AGENT;
-use http::{HeaderMap, HeaderValue};
-use serde_json::Value;
-use skep_client::{
-    Client, Collection, DeleteOptions, ListOptions, ObjectList, Patch, Target, WatchOptions, WatchStream,
-    WriteOptions,
-};
+use http::{HeaderMap, HeaderValue, Method};
+use skep_client::{Answer, Client, ObjectList, Request};
 use skep_macros::dyn_async;
-use skep_object::{Object, Status};
+use skep_object::Status;
 use skep_registry::registry::{Listing, Token};
 use skep_registry::request::{RequestInfo, UserInfo};
 use std::sync::Arc;
@@ -42,31 +38,30 @@ struct RecordedClient {
 }
 
 impl RecordedClient {
-    /// Records the arrival of a request and the decision about it.
-    async fn begin(&self, method: &str, path: &str, query: &str) -> Result<RequestAudit, Status> {
-        let info = &RequestInfo::parse(method, path, query);
-        let request = RequestAudit::new(&self.headers, Instant::now());
+    /// Records the arrival of a request, the decision about it, and its body.
+    async fn begin(&self, request: &Request<'_>, path: &str) -> Result<RequestAudit, Status> {
+        let query = if let Request::Watch(..) = request { "watch=true" } else { "" };
+        let info = &RequestInfo::parse(request.method().as_str(), path, query);
+        let audit = RequestAudit::new(&self.headers, Instant::now());
         let long_running = info.verb == "watch";
         let incoming = Incoming { info, query, headers: &self.headers, address: None, long_running };
-        request.begin(&self.audit, &incoming, &self.user).await?;
-        if let Some(recorder) = request.recorder() {
+        audit.begin(&self.audit, &incoming, &self.user).await?;
+        if let Some(recorder) = audit.recorder() {
             recorder.decided(&self.server.gate.authorizer.authorize(&self.user, info).await);
+            match request {
+                Request::Create(_, body, _)
+                | Request::CreateSubresource(_, body, _)
+                | Request::Update(_, body, _) => recorder.request_object(body),
+                Request::Patch(_, patch, _) => recorder.request_patch(patch.body()),
+                _ => {}
+            }
         }
-        Ok(request)
-    }
-
-    /// As [`RecordedClient::begin`], with a body.
-    async fn begin_write(&self, method: &str, path: &str, body: &Value) -> Result<RequestAudit, Status> {
-        let request = self.begin(method, path, "").await?;
-        if let Some(recorder) = request.recorder() {
-            recorder.request_object(body);
-        }
-        Ok(request)
+        Ok(audit)
     }
 
     /// The list as it would be sent, if response bodies are recorded.
-    async fn record_list(&self, request: &RequestAudit, path: &str, list: &ObjectList) -> Result<(), Status> {
-        let Some(recorder) = request.recorder().filter(|recorder| recorder.wants_response()) else {
+    async fn record_list(&self, audit: &RequestAudit, path: &str, list: &ObjectList) -> Result<(), Status> {
+        let Some(recorder) = audit.recorder().filter(|recorder| recorder.wants_response()) else {
             return Ok(());
         };
         // Lists of aggregated servers are recorded without their body.
@@ -85,133 +80,39 @@ impl RecordedClient {
     }
 }
 
-/// Records the result of a request: `code` and the object, or the error.
-async fn end(request: &RequestAudit, code: u16, result: Result<Option<&Arc<Object>>, &Status>) {
-    let Some(recorder) = request.recorder() else { return };
-    let code = match result {
-        Ok(object) => {
-            if let Some(object) = object.filter(|_| recorder.wants_response()) {
-                recorder.response(object.to_json());
-            }
-            code
-        }
-        Err(status) => {
-            recorder.failure(status);
-            status.code
-        }
-    };
-    request.respond(code).await;
-}
-
 #[dyn_async]
 impl Client for RecordedClient {
-    async fn get(&self, target: &Target) -> Result<Arc<Object>, Status> {
-        let request = self.begin("GET", &target.path(), "").await?;
-        let result = self.client.get(target).await;
-        end(&request, 200, result.as_ref().map(Some)).await;
-        result
-    }
-
-    async fn list(&self, collection: &Collection, options: &ListOptions) -> Result<ObjectList, Status> {
-        let path = collection.path();
-        let request = self.begin("GET", &path, "").await?;
-        let result = self.client.list(collection, options).await;
-        if let Ok(list) = &result
-            && let Err(error) = self.record_list(&request, &path, list).await
-        {
-            tracing::warn!(path, %error, "cannot record the body of a response");
-        }
-        end(&request, 200, result.as_ref().map(|_| None)).await;
-        result
-    }
-
-    async fn watch(&self, collection: &Collection, options: &WatchOptions) -> Result<WatchStream, Status> {
-        let request = self.begin("GET", &collection.path(), "watch=true").await?;
-        match self.client.watch(collection, options).await {
-            Ok(events) => Ok(match request.respond(200).await {
-                // The request ends when the stream is dropped.
-                Some(recorder) => events
-                    .map(move |event| {
-                        let _recorder = &recorder;
-                        event
-                    })
-                    .boxed(),
-                None => events,
-            }),
-            Err(status) => {
-                end(&request, 0, Err(&status)).await;
-                Err(status)
+    async fn request(&self, request: Request<'_>) -> Result<Answer, Status> {
+        let path = request.path();
+        let mut code = if request.method() == Method::POST { 201 } else { 200 };
+        let audit = self.begin(&request, &path).await?;
+        let result = self.client.request(request).await;
+        let Some(recorder) = audit.recorder() else { return result };
+        match result {
+            Ok(Answer::Object(ref object)) if recorder.wants_response() => {
+                recorder.response(object.to_json())
+            }
+            Ok(Answer::List(ref list)) => {
+                if let Err(error) = self.record_list(&audit, &path, list).await {
+                    tracing::warn!(path, %error, "cannot record the body of a response");
+                }
+            }
+            Ok(_) => {}
+            Err(ref status) => {
+                recorder.failure(status);
+                code = status.code;
             }
         }
-    }
-
-    async fn create(
-        &self,
-        collection: &Collection,
-        body: Value,
-        options: &WriteOptions,
-    ) -> Result<Arc<Object>, Status> {
-        let request = self.begin_write("POST", &collection.path(), &body).await?;
-        let result = self.client.create(collection, body, options).await;
-        end(&request, 201, result.as_ref().map(Some)).await;
-        result
-    }
-
-    async fn create_subresource(
-        &self,
-        target: &Target,
-        body: Value,
-        options: &WriteOptions,
-    ) -> Result<Arc<Object>, Status> {
-        let request = self.begin_write("POST", &target.path(), &body).await?;
-        let result = self.client.create_subresource(target, body, options).await;
-        end(&request, 201, result.as_ref().map(Some)).await;
-        result
-    }
-
-    async fn update(
-        &self,
-        target: &Target,
-        body: Value,
-        options: &WriteOptions,
-    ) -> Result<Arc<Object>, Status> {
-        let request = self.begin_write("PUT", &target.path(), &body).await?;
-        let result = self.client.update(target, body, options).await;
-        end(&request, 200, result.as_ref().map(Some)).await;
-        result
-    }
-
-    async fn patch(
-        &self,
-        target: &Target,
-        patch: &Patch,
-        options: &WriteOptions,
-    ) -> Result<Arc<Object>, Status> {
-        let request = self.begin("PATCH", &target.path(), "").await?;
-        if let Some(recorder) = request.recorder() {
-            recorder.request_patch(patch.body());
+        match (audit.respond(code).await, result) {
+            // The request ends when the stream is dropped.
+            (Some(recorder), Ok(Answer::Watch(events))) => {
+                let events = events.map(move |event| {
+                    let _recorder = &recorder;
+                    event
+                });
+                Ok(Answer::Watch(events.boxed()))
+            }
+            (_, result) => result,
         }
-        let result = self.client.patch(target, patch, options).await;
-        end(&request, 200, result.as_ref().map(Some)).await;
-        result
-    }
-
-    async fn delete(&self, target: &Target, options: &DeleteOptions) -> Result<Option<Arc<Object>>, Status> {
-        let request = self.begin("DELETE", &target.path(), "").await?;
-        let result = self.client.delete(target, options).await;
-        end(&request, 200, result.as_ref().map(Option::as_ref)).await;
-        result
-    }
-
-    async fn delete_collection(
-        &self,
-        collection: &Collection,
-        selectors: &ListOptions,
-        options: &DeleteOptions,
-    ) -> Result<(), Status> {
-        let request = self.begin("DELETE", &collection.path(), "").await?;
-        let result = self.client.delete_collection(collection, selectors, options).await;
-        end(&request, 200, result.as_ref().map(|()| None)).await;
-        result
     }
 }

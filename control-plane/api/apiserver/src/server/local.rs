@@ -4,15 +4,15 @@ use crate::gate::Permit;
 use crate::http::options;
 use crate::server::ApiServer;
 use futures::StreamExt;
+use futures::future::BoxFuture;
 use http::Method;
 use serde_json::Value;
 use skep_api::patch::PatchType;
 use skep_api::schema::FieldValidation;
 use skep_client::{
-    Client, Collection, DeleteOptions, ListOptions, ObjectList, Patch, Target, WatchEvent, WatchOptions,
-    WatchStream, WriteOptions,
+    Answer, Client, DeleteOptions, ListOptions, ObjectList, Patch, Request, WatchEvent, WatchOptions,
+    WriteOptions,
 };
-use skep_macros::dyn_async;
 use skep_object::{Object, Status};
 use skep_registry::bodies;
 use skep_registry::hooks::Origin;
@@ -114,27 +114,47 @@ fn log_warnings(warnings: &[String], info: &RequestInfo) {
     }
 }
 
-#[dyn_async]
 impl Client for LocalClient {
-    async fn get(&self, target: &Target) -> Result<Arc<Object>, Status> {
-        let permit = self.admit(Method::GET, &target.path(), "").await?;
+    // Each verb has a future of its own, so that a read does not allocate the large state of a write.
+    fn request<'a>(&'a self, request: Request<'a>) -> BoxFuture<'a, Result<Answer, Status>> {
+        let path = request.path();
+        match request {
+            Request::Get(_) => Box::pin(self.serve_get(path)),
+            Request::List(_, options) => Box::pin(self.serve_list(path, options)),
+            Request::Watch(_, options) => Box::pin(self.serve_watch(path, options)),
+            Request::Create(_, body, options) | Request::CreateSubresource(_, body, options) => {
+                Box::pin(self.serve_create(path, body, options))
+            }
+            Request::Update(_, body, options) => Box::pin(self.serve_update(path, body, options)),
+            Request::Patch(_, patch, options) => Box::pin(self.serve_patch(path, patch, options)),
+            Request::Delete(_, options) => Box::pin(self.serve_delete(path, options)),
+            Request::DeleteCollection(_, selectors, options) => {
+                Box::pin(self.serve_delete_collection(path, selectors, options))
+            }
+        }
+    }
+}
+
+impl LocalClient {
+    async fn serve_get(&self, path: String) -> Result<Answer, Status> {
+        let permit = self.admit(Method::GET, &path, "").await?;
         let call = self.call(&permit, false);
-        self.server.get_object(&call, call.latest()).await
+        self.server.get_object(&call, call.latest()).await.map(Answer::Object)
     }
 
-    async fn list(&self, collection: &Collection, options: &ListOptions) -> Result<ObjectList, Status> {
-        let permit = self.admit(Method::GET, &collection.path(), "").await?;
+    async fn serve_list(&self, path: String, options: &ListOptions) -> Result<Answer, Status> {
+        let permit = self.admit(Method::GET, &path, "").await?;
         let query = list_query(&self.call(&permit, false), permit.info(), options)?;
         let listing = self.server.registry.list(permit.row(), &query).await?;
-        Ok(ObjectList {
+        Ok(Answer::List(ObjectList {
             items: listing.items,
             revision: listing.revision,
             continue_token: listing.token.map(|token| token.encode()),
-        })
+        }))
     }
 
-    async fn watch(&self, collection: &Collection, options: &WatchOptions) -> Result<WatchStream, Status> {
-        let permit = self.admit(Method::GET, &collection.path(), "watch=true").await?;
+    async fn serve_watch(&self, path: String, options: &WatchOptions) -> Result<Answer, Status> {
+        let permit = self.admit(Method::GET, &path, "watch=true").await?;
         let begin = match (options.revision, options.send_initial_events) {
             (None, _) if self.term.is_some() => {
                 WatchStart::NotOlderThan(self.server.registry.caches.store().revision())
@@ -157,39 +177,29 @@ impl Client for LocalClient {
         let watch = self.server.registry.watch(permit.row(), query).await?;
         let events =
             Events { watch, pending: VecDeque::new(), stop: self.server.stopping.subscribe(), failed: false };
-        Ok(futures::stream::unfold(events, |mut events| async move {
+        let events = futures::stream::unfold(events, |mut events| async move {
             events.next().await.map(|event| (event, events))
-        })
-        .boxed())
+        });
+        Ok(Answer::Watch(events.boxed()))
     }
 
-    async fn create(
+    async fn serve_create(
         &self,
-        collection: &Collection,
+        path: String,
         body: Value,
         options: &WriteOptions,
-    ) -> Result<Arc<Object>, Status> {
-        let permit = self.admit(Method::POST, &collection.path(), "").await?;
-        counted("POST", Instant::now(), self.post(&permit, body, options).await)
+    ) -> Result<Answer, Status> {
+        let permit = self.admit(Method::POST, &path, "").await?;
+        counted("POST", Instant::now(), self.post(&permit, body, options).await).map(Answer::Object)
     }
 
-    async fn create_subresource(
+    async fn serve_update(
         &self,
-        target: &Target,
-        body: Value,
-        options: &WriteOptions,
-    ) -> Result<Arc<Object>, Status> {
-        let permit = self.admit(Method::POST, &target.path(), "").await?;
-        counted("POST", Instant::now(), self.post(&permit, body, options).await)
-    }
-
-    async fn update(
-        &self,
-        target: &Target,
+        path: String,
         mut body: Value,
         options: &WriteOptions,
-    ) -> Result<Arc<Object>, Status> {
-        let permit = self.admit(Method::PUT, &target.path(), "").await?;
+    ) -> Result<Answer, Status> {
+        let permit = self.admit(Method::PUT, &path, "").await?;
         let call = self.write_call(&permit, options);
         let mut warnings =
             bodies::check(permit.row(), call.subresource, &mut body, &[], FieldValidation::Ignore)?;
@@ -199,16 +209,16 @@ impl Client for LocalClient {
             self.server.update_object(&call, permit.info(), body, &mut warnings).await,
         )?;
         log_warnings(&warnings, permit.info());
-        Ok(written.object)
+        Ok(Answer::Object(written.object))
     }
 
-    async fn patch(
+    async fn serve_patch(
         &self,
-        target: &Target,
+        path: String,
         patch: &Patch,
         options: &WriteOptions,
-    ) -> Result<Arc<Object>, Status> {
-        let permit = self.admit(Method::PATCH, &target.path(), "").await?;
+    ) -> Result<Answer, Status> {
+        let permit = self.admit(Method::PATCH, &path, "").await?;
         let media_type = patch.content_type();
         let call = self.write_call(&permit, options);
         let mut warnings = Vec::new();
@@ -229,7 +239,7 @@ impl Client for LocalClient {
                 self.server.apply_object(&call, permit.info(), config, &mut warnings).await,
             )?;
             log_warnings(&warnings, permit.info());
-            return Ok(written.object);
+            return Ok(Answer::Object(written.object));
         }
         let sent = PatchBody { tree: patch.body(), duplicates: &[], validation: ignore };
         let kind = PatchType::parse(media_type)
@@ -241,11 +251,11 @@ impl Client for LocalClient {
             self.server.patch_object(&call, kind, sent, &mut warnings).await,
         )?;
         log_warnings(&warnings, permit.info());
-        Ok(written.object)
+        Ok(Answer::Object(written.object))
     }
 
-    async fn delete(&self, target: &Target, options: &DeleteOptions) -> Result<Option<Arc<Object>>, Status> {
-        let permit = self.admit(Method::DELETE, &target.path(), "").await?;
+    async fn serve_delete(&self, path: String, options: &DeleteOptions) -> Result<Answer, Status> {
+        let permit = self.admit(Method::DELETE, &path, "").await?;
         let call = self.call(&permit, options.dry_run);
         let mut warnings = Vec::new();
         let deleted = counted(
@@ -255,26 +265,24 @@ impl Client for LocalClient {
         )?;
         log_warnings(&warnings, permit.info());
         Ok(match deleted {
-            Deleted::Gone(_) => None,
-            Deleted::Stays(object) => Some(object),
+            Deleted::Gone(_) => Answer::Deleted,
+            Deleted::Stays(object) => Answer::Object(object),
         })
     }
 
-    async fn delete_collection(
+    async fn serve_delete_collection(
         &self,
-        collection: &Collection,
+        path: String,
         selectors: &ListOptions,
         options: &DeleteOptions,
-    ) -> Result<(), Status> {
-        let permit = self.admit(Method::DELETE, &collection.path(), "").await?;
+    ) -> Result<Answer, Status> {
+        let permit = self.admit(Method::DELETE, &path, "").await?;
         let call = self.call(&permit, options.dry_run);
         let query = list_query(&call, permit.info(), selectors)?;
         self.server.registry.delete_collection(&call, &query, options, &mut Vec::new()).await?;
-        Ok(())
+        Ok(Answer::Deleted)
     }
-}
 
-impl LocalClient {
     async fn post(
         &self,
         permit: &Permit<'_>,

@@ -1,12 +1,9 @@
 //! The client of a candidate.
 
-use crate::{
-    Client, Collection, DeleteOptions, ListOptions, ObjectList, Patch, Target, WatchOptions, WatchStream,
-    WriteOptions,
-};
-use serde_json::Value;
+use crate::{Answer, Client, Request};
+use http::Method;
 use skep_macros::dyn_async;
-use skep_object::{Object, Status};
+use skep_object::Status;
 use std::sync::Arc;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -29,70 +26,10 @@ impl LeaderClient {
 
 #[dyn_async]
 impl Client for LeaderClient {
-    async fn get(&self, target: &Target) -> Result<Arc<Object>, Status> {
-        self.client.get(target).await
-    }
-
-    async fn list(&self, collection: &Collection, options: &ListOptions) -> Result<ObjectList, Status> {
-        self.client.list(collection, options).await
-    }
-
-    async fn watch(&self, collection: &Collection, options: &WatchOptions) -> Result<WatchStream, Status> {
-        self.client.watch(collection, options).await
-    }
-
-    async fn create(
-        &self,
-        collection: &Collection,
-        body: Value,
-        options: &WriteOptions,
-    ) -> Result<Arc<Object>, Status> {
-        self.check()?;
-        self.client.create(collection, body, options).await
-    }
-
-    async fn create_subresource(
-        &self,
-        target: &Target,
-        body: Value,
-        options: &WriteOptions,
-    ) -> Result<Arc<Object>, Status> {
-        self.check()?;
-        self.client.create_subresource(target, body, options).await
-    }
-
-    async fn update(
-        &self,
-        target: &Target,
-        body: Value,
-        options: &WriteOptions,
-    ) -> Result<Arc<Object>, Status> {
-        self.check()?;
-        self.client.update(target, body, options).await
-    }
-
-    async fn patch(
-        &self,
-        target: &Target,
-        patch: &Patch,
-        options: &WriteOptions,
-    ) -> Result<Arc<Object>, Status> {
-        self.check()?;
-        self.client.patch(target, patch, options).await
-    }
-
-    async fn delete(&self, target: &Target, options: &DeleteOptions) -> Result<Option<Arc<Object>>, Status> {
-        self.check()?;
-        self.client.delete(target, options).await
-    }
-
-    async fn delete_collection(
-        &self,
-        collection: &Collection,
-        selectors: &ListOptions,
-        options: &DeleteOptions,
-    ) -> Result<(), Status> {
-        self.check()?;
-        self.client.delete_collection(collection, selectors, options).await
+    async fn request(&self, request: Request<'_>) -> Result<Answer, Status> {
+        if request.method() != Method::GET {
+            self.check()?;
+        }
+        self.client.request(request).await
     }
 }

@@ -27,14 +27,11 @@ pub use overrides::Overrides;
 pub use plugin::Plugin;
 pub use proxy::{Dialer, Proxy};
 pub use proxy_variables::ProxyVariables;
-pub use request::{delete_body, list_path, quote, watch_path, write_path};
-pub use response::{MAX_RESPONSE, collect, read_error};
+pub use request::{HttpRequest, list_path, quote, watch_path};
+pub use response::{MAX_RESPONSE, collect, parse_answer, read_error};
 pub use watch::events as watch_events;
 
-use crate::{
-    Client, Collection, DeleteOptions, ListOptions, ObjectList, Patch, Target, WatchOptions, WatchStream,
-    WriteOptions,
-};
+use crate::{Answer, Client, Collection, ListOptions, ObjectList, Request};
 use bytes::Bytes;
 use exchange::{Exchange, Message};
 use failover::Failure;
@@ -46,7 +43,7 @@ use hyper::body::Incoming;
 use serde_json::Value;
 use session::{Sessions, Timing};
 use skep_macros::dyn_async;
-use skep_object::{Object, Reason, Status};
+use skep_object::{Reason, Status};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -201,31 +198,8 @@ impl HttpClient {
         list::parse(&body).map_err(|e| invalid_json(&path, &e))
     }
 
-    async fn object(
-        &self,
-        method: Method,
-        path: &str,
-        content_type: &str,
-        body: Option<&Value>,
-    ) -> Result<Arc<Object>, Status> {
-        let value = self.json(method, path, content_type, body).await?;
-        Ok(Arc::new(Object::from_wire(value).map_err(Status::internal)?))
-    }
-}
-
-const JSON: &str = "application/json";
-
-fn invalid_json(path: &str, error: &serde_json::Error) -> Status {
-    Status::internal(format!("{path}: the response is not valid JSON: {error}"))
-}
-
-#[dyn_async]
-impl Client for HttpClient {
-    async fn get(&self, target: &Target) -> Result<Arc<Object>, Status> {
-        self.object(Method::GET, &target.path(), JSON, None).await
-    }
-
-    async fn list(&self, collection: &Collection, options: &ListOptions) -> Result<ObjectList, Status> {
+    /// All pages of a list, unless the options ask for one.
+    async fn pages(&self, collection: &Collection, options: &ListOptions) -> Result<ObjectList, Status> {
         if options.limit > 0 || options.continue_token.is_some() {
             return self.page(collection, options).await;
         }
@@ -245,63 +219,28 @@ impl Client for HttpClient {
         }
         Ok(all)
     }
+}
 
-    async fn watch(&self, collection: &Collection, options: &WatchOptions) -> Result<WatchStream, Status> {
-        self.watch_as(&watch_path(collection, options), |response| watch::events(response.into_body())).await
-    }
+const JSON: &str = "application/json";
 
-    async fn create(
-        &self,
-        collection: &Collection,
-        body: Value,
-        options: &WriteOptions,
-    ) -> Result<Arc<Object>, Status> {
-        self.object(Method::POST, &write_path(collection.path(), options), JSON, Some(&body)).await
-    }
+fn invalid_json(path: &str, error: &serde_json::Error) -> Status {
+    Status::internal(format!("{path}: the response is not valid JSON: {error}"))
+}
 
-    async fn create_subresource(
-        &self,
-        target: &Target,
-        body: Value,
-        options: &WriteOptions,
-    ) -> Result<Arc<Object>, Status> {
-        self.object(Method::POST, &write_path(target.path(), options), JSON, Some(&body)).await
-    }
-
-    async fn update(
-        &self,
-        target: &Target,
-        body: Value,
-        options: &WriteOptions,
-    ) -> Result<Arc<Object>, Status> {
-        self.object(Method::PUT, &write_path(target.path(), options), JSON, Some(&body)).await
-    }
-
-    async fn patch(
-        &self,
-        target: &Target,
-        patch: &Patch,
-        options: &WriteOptions,
-    ) -> Result<Arc<Object>, Status> {
-        let path = write_path(target.path(), options);
-        self.object(Method::PATCH, &path, patch.content_type(), Some(patch.body())).await
-    }
-
-    async fn delete(&self, target: &Target, options: &DeleteOptions) -> Result<Option<Arc<Object>>, Status> {
-        let value = self.json(Method::DELETE, &target.path(), JSON, Some(&delete_body(options))).await?;
-        if value.get("kind").and_then(Value::as_str) == Some("Status") {
-            return Ok(None);
+#[dyn_async]
+impl Client for HttpClient {
+    async fn request(&self, request: Request<'_>) -> Result<Answer, Status> {
+        match request {
+            Request::List(collection, options) => self.pages(collection, options).await.map(Answer::List),
+            Request::Watch(collection, options) => {
+                let path = watch_path(collection, options);
+                self.watch_as(&path, |response| watch::events(response.into_body())).await.map(Answer::Watch)
+            }
+            _ => {
+                let HttpRequest { method, path, content_type, body } = HttpRequest::of(&request);
+                let answer = self.json(method, &path, content_type, body.as_deref()).await?;
+                parse_answer(&request, answer)
+            }
         }
-        Ok(Some(Arc::new(Object::from_wire(value).map_err(Status::internal)?)))
-    }
-
-    async fn delete_collection(
-        &self,
-        collection: &Collection,
-        selectors: &ListOptions,
-        options: &DeleteOptions,
-    ) -> Result<(), Status> {
-        let path = list_path(collection, selectors);
-        self.json(Method::DELETE, &path, JSON, Some(&delete_body(options))).await.map(|_| ())
     }
 }

@@ -1,7 +1,48 @@
 //! Paths, queries and bodies of requests.
 
-use crate::{Collection, DeleteOptions, ListOptions, WatchOptions, WriteOptions};
+use super::JSON;
+use crate::{Collection, DeleteOptions, ListOptions, Request, WatchOptions, WriteOptions};
+use http::Method;
 use serde_json::{Value, json};
+use std::borrow::Cow;
+
+/// A [`Request`] in the terms of HTTP.
+pub struct HttpRequest<'a> {
+    /// The method.
+    pub method: Method,
+    /// Path and query.
+    pub path: String,
+    /// The media type of the body.
+    pub content_type: &'static str,
+    /// The body; reads have none.
+    pub body: Option<Cow<'a, Value>>,
+}
+
+impl<'a> HttpRequest<'a> {
+    /// Puts the options of a request into the query or, for a deletion, into the body.
+    pub fn of(request: &'a Request<'_>) -> Self {
+        let (path, body) = match request {
+            Request::Get(target) => (target.path(), None),
+            Request::List(collection, options) => (list_path(collection, options), None),
+            Request::Watch(collection, options) => (watch_path(collection, options), None),
+            Request::Create(_, body, options)
+            | Request::CreateSubresource(_, body, options)
+            | Request::Update(_, body, options) => {
+                (write_path(request.path(), options), Some(Cow::Borrowed(body)))
+            }
+            Request::Patch(target, patch, options) => {
+                (write_path(target.path(), options), Some(Cow::Borrowed(patch.body())))
+            }
+            Request::Delete(target, options) => (target.path(), Some(Cow::Owned(delete_body(options)))),
+            Request::DeleteCollection(collection, selectors, options) => {
+                (list_path(collection, selectors), Some(Cow::Owned(delete_body(options))))
+            }
+        };
+        let content_type =
+            if let Request::Patch(_, patch, _) = request { patch.content_type() } else { JSON };
+        HttpRequest { method: request.method(), path, content_type, body }
+    }
+}
 
 /// Percent-encodes a query value, or a segment of a path.
 pub fn quote(text: &str) -> String {
@@ -61,7 +102,7 @@ pub fn watch_path(collection: &Collection, options: &WatchOptions) -> String {
 }
 
 /// The path of a write with the query for its options.
-pub fn write_path(path: String, options: &WriteOptions) -> String {
+fn write_path(path: String, options: &WriteOptions) -> String {
     let pairs = [
         ("dryRun", if options.dry_run { "All".into() } else { String::new() }),
         ("fieldManager", options.field_manager.clone().unwrap_or_default()),
@@ -71,7 +112,7 @@ pub fn write_path(path: String, options: &WriteOptions) -> String {
 }
 
 /// The body of a deletion.
-pub fn delete_body(options: &DeleteOptions) -> Value {
+fn delete_body(options: &DeleteOptions) -> Value {
     let mut body = json!({"kind": "DeleteOptions", "apiVersion": "v1"});
     if let Some(seconds) = options.grace_period_seconds {
         body["gracePeriodSeconds"] = seconds.into();

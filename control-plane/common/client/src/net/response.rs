@@ -1,11 +1,13 @@
-//! Reads responses up to a maximum size.
+//! Reads responses up to a maximum size, and the objects and errors in them.
 
+use crate::{Answer, Request};
 use bytes::Bytes;
 use http::Response;
 use http_body_util::{BodyExt, Collected, LengthLimitError, Limited};
 use hyper::body::Incoming;
 use serde_json::Value;
-use skep_object::{Reason, Status};
+use skep_object::{Object, Reason, Status};
+use std::sync::Arc;
 
 /// Maximum size of a response, in bytes: enough for a page of large objects.
 pub const MAX_RESPONSE: usize = 256 << 20;
@@ -42,4 +44,18 @@ pub async fn read_error(response: Response<Incoming>) -> Status {
     let code = response.status().as_u16();
     let body = collect(response, MAX_ERROR).await;
     error_status(code, &body.unwrap_or_else(|why| why.message.into()))
+}
+
+/// The answer in the body of a successful response to a request that is neither a list nor a watch.
+///
+/// # Errors
+/// 500 if the body should be an object and is not.
+pub fn parse_answer(request: &Request<'_>, body: Value) -> Result<Answer, Status> {
+    match request {
+        Request::DeleteCollection(..) => Ok(Answer::Deleted),
+        Request::Delete(..) if body.get("kind").and_then(Value::as_str) == Some("Status") => {
+            Ok(Answer::Deleted)
+        }
+        _ => Ok(Answer::Object(Arc::new(Object::from_wire(body).map_err(Status::internal)?))),
+    }
 }

@@ -1,6 +1,6 @@
 //! The target of a request: a collection, or an object in it.
 
-use skep_object::GroupVersion;
+use crate::group::GroupVersion;
 use std::borrow::Cow;
 
 /// A resource in one or all namespaces.
