@@ -6,7 +6,7 @@ use http::{Method, Response};
 use serde_json::json;
 use skep_apiserver::{AuthorizedRequest, Handler};
 use skep_macros::dyn_async;
-use skep_manifests::{RECORD, Record};
+use skep_manifests::{FolderStatus, RECORD, Record};
 use skep_object::{GroupResource, Status};
 use skep_registry::cache::Caches;
 use skep_registry::hooks::{Body, full};
@@ -16,7 +16,7 @@ use std::sync::Arc;
 pub(crate) const PATH: &str = "/skep/v1/status";
 
 /// Answers with summaries of `snapshots` and of `manifests`, which is null if there are none, and with lists of `problems` and of
-/// `mistakes` in objects.
+/// `mistakes` in objects. `applyingManifests` is true while this server leads and has not yet tried its present manifests.
 pub(crate) struct StatusHandler {
     pub(crate) caches: Arc<Caches>,
     pub(crate) snapshots: Option<Snapshots>,
@@ -24,7 +24,7 @@ pub(crate) struct StatusHandler {
 }
 
 impl StatusHandler {
-    async fn manifests(&self) -> Result<(Option<String>, Vec<String>), Status> {
+    async fn manifests(&self) -> Result<FolderStatus, Status> {
         let Some(dir) = self.manifests_dir.clone() else { return Ok(Default::default()) };
         let map = self.caches.peek(&GroupResource::new("", "configmaps"), RECORD.0, RECORD.1);
         let record = map.map(|map| Record::read(&map)).unwrap_or_default();
@@ -46,7 +46,7 @@ impl Handler for StatusHandler {
             return Err(Status::method_not_allowed());
         }
         drop(request);
-        let (manifests, mut problems) = self.manifests().await?;
+        let FolderStatus { summary: manifests, mut problems, is_applying } = self.manifests().await?;
         problems.extend(self.snapshots.iter().flat_map(Snapshots::problems));
         let snapshots = self
             .snapshots
@@ -55,7 +55,10 @@ impl Handler for StatusHandler {
         let caches = self.caches.clone();
         let mistakes = tokio::task::spawn_blocking(move || skep_admission::stored_mistakes(&caches));
         let mistakes = mistakes.await.map_err(Status::internal)?;
-        let body = json!({"snapshots": snapshots, "manifests": manifests, "problems": problems, "mistakes": mistakes});
+        let body = json!({
+            "snapshots": snapshots, "manifests": manifests, "applyingManifests": is_applying,
+            "problems": problems, "mistakes": mistakes,
+        });
         Response::builder()
             .header(CONTENT_TYPE, "application/json")
             .body(full(body.to_string()))

@@ -2,7 +2,7 @@
 
 use crate::lenient;
 use serde_json::Value;
-use skep_object::decode::{Decoded, Format, decode};
+use skep_object::decode::{DecodeError, Decoded, Format, YamlError, decode};
 use skep_object::json::text;
 use skep_object::{GroupVersion, GroupVersionKind};
 
@@ -46,18 +46,23 @@ fn split_json(file: &str) -> Option<Vec<(usize, String)>> {
     Some(all)
 }
 
+/// Decodes JSON or YAML, and refuses duplicate keys.
+fn strict(text: &str) -> Result<Value, YamlError> {
+    let decode_as = |format| decode(text.as_bytes(), format).map(|decoded| (format, decoded));
+    match decode_as(Format::Json).or_else(|_| decode_as(Format::Yaml)) {
+        Ok((format, Decoded { value, duplicates })) => match duplicates.into_iter().next() {
+            Some(message) => Err(YamlError { message, names_line: format == Format::Yaml }),
+            None => Ok(value),
+        },
+        Err(DecodeError::Yaml(error)) => Err(error),
+        Err(error) => Err(error.to_string().into()),
+    }
+}
+
 /// Decodes a document that begins in this line of its file.
-fn tree(line: usize, document: &str) -> Result<Value, String> {
-    let strict = |text: &str| match decode(text.as_bytes(), Format::Json)
-        .or_else(|_| decode(text.as_bytes(), Format::Yaml))
-    {
-        Ok(Decoded { value, duplicates }) => duplicates.into_iter().next().map_or(Ok(value), Err),
-        Err(error) => Err(error.to_string()),
-    };
+fn tree(line: usize, document: &str) -> Result<Value, YamlError> {
     // Again after as many empty lines, so that the message counts the lines of the file.
-    strict(document)
-        .or_else(|_| strict(&("\n".repeat(line - 1) + &lenient::standard(document))))
-        .map_err(|error| error.trim_start_matches("error converting YAML to JSON: ").to_owned())
+    strict(document).or_else(|_| strict(&("\n".repeat(line - 1) + &lenient::standard(document))))
 }
 
 /// The objects in a file with this name, and what is wrong in it. Reading ends after `most` of both.
@@ -81,7 +86,7 @@ pub(crate) fn read(name: &str, file: &str, most: usize) -> Vec<Result<Document, 
             Ok(tree) => all.push(object(place, tree)),
             Err(error) => {
                 errors += 1;
-                let place = if error.contains("line ") { name } else { &place };
+                let place = if error.names_line { name } else { &place };
                 all.push(Err(format!("{place}: {error}")));
             }
         }

@@ -10,4 +10,4 @@ mod prune;
 mod record;
 
 pub use apply::{Config, run};
-pub use record::{RECORD, Record, status};
+pub use record::{FolderStatus, RECORD, Record, status};

@@ -57,13 +57,23 @@ impl Record {
     }
 }
 
-/// A summary of a server's folder, and its problems. There is no summary if neither this server nor the leader has manifests. Blocks on the
-/// disk.
-pub fn status(dir: &Path, record: Record, leads: bool) -> (Option<String>, Vec<String>) {
+/// The state of a server's folder.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct FolderStatus {
+    /// One line for people. There is none if neither this server nor the leader has manifests.
+    pub summary: Option<String>,
+    /// What is wrong with the folder or its files.
+    pub problems: Vec<String>,
+    /// Whether this server leads, and has not yet tried to apply the present files.
+    pub is_applying: bool,
+}
+
+/// Compares a server's folder with the leader's record. Blocks on the disk.
+pub fn status(dir: &Path, record: Record, leads: bool) -> FolderStatus {
     let listing = Listing::of(dir);
     let is_current = listing.digest(|_, _| ()) == record.digest;
     if is_current && listing.is_empty() && record.problems.is_empty() {
-        return (None, Vec::new());
+        return FolderStatus::default();
     }
     let (dir, Record { applied, mut problems, .. }) = (dir.display(), record);
     if !is_current && !leads {
@@ -71,8 +81,9 @@ pub fn status(dir: &Path, record: Record, leads: bool) -> (Option<String>, Vec<S
             "the files in {dir} differ from those that the leading server has applied: give all servers the same files"
         ));
     }
-    let changes = if is_current || !leads { "" } else { "; changes are being applied" };
-    (Some(format!("{applied} applied from {dir}{changes}")), problems)
+    let is_applying = leads && !is_current;
+    let changes = if is_applying { "; changes are being applied" } else { "" };
+    FolderStatus { summary: Some(format!("{applied} applied from {dir}{changes}")), problems, is_applying }
 }
 
 #[cfg(test)]
@@ -82,14 +93,16 @@ mod tests {
     #[test]
     fn a_server_whose_folder_differs_from_that_of_the_leader_says_so() {
         let [own, other] = [(); 2].map(|()| tempfile::tempdir().unwrap());
-        assert_eq!(status(own.path(), Record::default(), false), (None, Vec::new()));
+        assert_eq!(status(own.path(), Record::default(), false), FolderStatus::default());
         std::fs::write(other.path().join("a.yaml"), "# a").unwrap();
         let record = Record { digest: Listing::of(other.path()).read().digest, ..Record::default() };
-        assert!(status(own.path(), record.clone(), false).1.concat().contains("same files"));
-        assert!(status(own.path(), record.clone(), true).1.is_empty());
+        assert!(status(own.path(), record.clone(), false).problems.concat().contains("same files"));
+        let of_leader = status(own.path(), record.clone(), true);
+        assert!(of_leader.problems.is_empty() && of_leader.is_applying);
         std::fs::write(own.path().join("a.yaml"), "# a").unwrap();
-        assert!(status(own.path(), record, false).1.is_empty());
-        assert!(status(own.path(), Record::default(), false).1.concat().contains("same files"));
+        assert!(!status(own.path(), record.clone(), true).is_applying);
+        assert!(status(own.path(), record, false).problems.is_empty());
+        assert!(status(own.path(), Record::default(), false).problems.concat().contains("same files"));
     }
 
     #[test]
@@ -107,6 +120,6 @@ mod tests {
         assert_eq!(record.config_map()["metadata"], map["metadata"]);
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("a.yaml"), "# a").unwrap();
-        assert_eq!(status(dir.path(), record, false).1, ["a.yaml:1: no kind"]);
+        assert_eq!(status(dir.path(), record, false).problems, ["a.yaml:1: no kind"]);
     }
 }

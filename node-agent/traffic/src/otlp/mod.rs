@@ -20,8 +20,9 @@ use prost::Message as _;
 use skep_agent_common::status::{AgentStatus, Subject};
 use skep_agent_common::tasks;
 use skep_client::Informer;
-use skep_dataplane::k8s::Service;
+use skep_dataplane::k8s::cluster_ips;
 use skep_reports::FlowEvent;
+use skep_views::Service;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{MissedTickBehavior, sleep, sleep_until};
@@ -49,7 +50,8 @@ pub struct Sources {
 /// Spawns the exports that the flags ask for. `informer` has the Services of the cluster.
 pub fn spawn(flags: &OtlpFlags, informer: Informer, sources: &Sources) {
     let services: Services = Arc::new(move |namespace, name| {
-        informer.get(namespace, name)?.read::<Service>().ok()?.addresses().first().copied()
+        let service: Service = informer.get(namespace, name)?.read().ok()?;
+        cluster_ips(&service).first().copied()
     });
     let collector =
         |url: &Url| Collector::new(url.clone(), flags.otlp_headers_file.clone(), services.clone());

@@ -88,7 +88,10 @@ fn merge(
     let mut new = applied().map_err(|why| why.to_status())?;
     if let Some(why) = yaml_error(config.duplicates).filter(|_| config.validation == FieldValidation::Strict)
     {
-        return Err(Status::bad_request(format!("error strict decoding YAML: {}", DecodeError::Yaml(why))));
+        return Err(Status::bad_request(format!(
+            "error strict decoding YAML: {}",
+            DecodeError::Yaml(why.into())
+        )));
     }
     let nulls = schema.set().normalizer().and_then(|normalizer| normalizer.applied_nulls(&new));
     let new_warnings = call.row.check_patched(

@@ -7,7 +7,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Map, Value, json};
 use skep_object::budget::values;
-use skep_object::decode::{DecodeError, Format};
+use skep_object::decode::{DecodeError, Format, YamlError};
 
 type Result<T> = std::result::Result<T, ProtobufError>;
 
@@ -175,7 +175,7 @@ fn json_field(field: &Field, text: &[u8], limits: &mut Limits) -> Result<Value> 
     match skep_object::decode(text, Format::Json) {
         Ok(decoded) => limits.take(values(&decoded.value)).map(|()| decoded.value),
         Err(DecodeError::TooLarge(_)) => Err(ProtobufError::TooLarge),
-        Err(DecodeError::Json(why) | DecodeError::Yaml(why)) => {
+        Err(DecodeError::Json(why) | DecodeError::Yaml(YamlError { message: why, .. })) => {
             Err(ProtobufError::Value { field: field.name, why })
         }
     }

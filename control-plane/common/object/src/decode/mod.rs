@@ -54,10 +54,26 @@ pub enum DecodeError {
     Json(String),
     /// Invalid YAML, or too deep or too large because of aliases.
     #[error("error converting YAML to JSON: {0}")]
-    Yaml(String),
+    Yaml(YamlError),
     /// The tree would be too large.
     #[error(transparent)]
     TooLarge(#[from] TooManyValues),
+}
+
+/// What is wrong with a YAML document.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub struct YamlError {
+    /// The description of the mistake.
+    pub message: String,
+    /// Whether the message names the line of the mistake.
+    pub names_line: bool,
+}
+
+impl<T: Into<String>> From<T> for YamlError {
+    fn from(message: T) -> Self {
+        YamlError { message: message.into(), names_line: false }
+    }
 }
 
 impl DecodeError {
@@ -103,7 +119,8 @@ pub fn decode(body: &[u8], format: Format) -> Result<Decoded, DecodeError> {
         // As in Go, invalid characters are replaced.
         Format::Json => json(&String::from_utf8_lossy(body)),
         Format::Yaml => {
-            let text = std::str::from_utf8(body).map_err(|error| DecodeError::Yaml(error.to_string()))?;
+            let text =
+                std::str::from_utf8(body).map_err(|error| DecodeError::Yaml(error.to_string().into()))?;
             match (text.len() >= JSON_FIRST).then(|| json(text)) {
                 // The YAML parser refuses some JSON: very long keys, and the character DEL.
                 None => yaml::load(text).or_else(|error| json(text).map_err(|_| error)),

@@ -3,7 +3,7 @@
 //! Processes events one by one, so that input is rejected as soon as it exceeds the nesting limit. Plain scalars are resolved as by
 //! Kubernetes' YAML library, which implements YAML 1.1: `yes` and `on` are booleans.
 
-use super::{DecodeError, Decoded, MAX_LEVELS, levels};
+use super::{DecodeError, Decoded, MAX_LEVELS, YamlError, levels};
 use crate::budget::{OBJECT_VALUES, Room, TooManyValues, note, text_values, values};
 use base64::{Engine, engine::general_purpose::STANDARD};
 use granit_parser::{Event, Options, Parser, ScalarStyle, StrInput, Tag};
@@ -28,9 +28,10 @@ pub(crate) fn load(text: &str) -> Result<Decoded, DecodeError> {
     if text.len() > MAX_INDICATORS
         && text.bytes().filter(|byte| INDICATORS.contains(byte)).count() > MAX_INDICATORS
     {
-        return Err(DecodeError::Yaml(format!(
+        let why = format!(
             "the document exceeds the limit of {MAX_INDICATORS} commas, colons, brackets and other indicators; send it as JSON"
-        )));
+        );
+        return Err(DecodeError::Yaml(why.into()));
     }
     let mut options = Options::default();
     options.set_emit_comments(false);
@@ -60,7 +61,7 @@ struct Loader<'a> {
 }
 
 impl<'a> Loader<'a> {
-    fn document(&mut self) -> Result<Value, String> {
+    fn document(&mut self) -> Result<Value, YamlError> {
         let mut value = None;
         loop {
             match self.next()? {
@@ -72,11 +73,11 @@ impl<'a> Loader<'a> {
         }
     }
 
-    fn take(&mut self, values: usize) -> Result<(), String> {
-        self.room.take(values).map_err(|why| why.to_string())
+    fn take(&mut self, values: usize) -> Result<(), YamlError> {
+        self.room.take(values).map_err(|why| why.to_string().into())
     }
 
-    fn next(&mut self) -> Result<Event<'a>, String> {
+    fn next(&mut self) -> Result<Event<'a>, YamlError> {
         match self.parser.next_event() {
             Some(Ok((event, span))) => {
                 self.line = span.start.line();
@@ -84,13 +85,14 @@ impl<'a> Loader<'a> {
             }
             Some(Err(error)) => {
                 let at = error.marker();
-                Err(format!("{} in line {} column {}", error.info(), at.line(), at.col() + 1))
+                let message = format!("{} in line {} column {}", error.info(), at.line(), at.col() + 1);
+                Err(YamlError { message, names_line: true })
             }
             None => Ok(Event::StreamEnd),
         }
     }
 
-    fn node(&mut self, event: Event<'a>, depth: usize) -> Result<Value, String> {
+    fn node(&mut self, event: Event<'a>, depth: usize) -> Result<Value, YamlError> {
         let nests = matches!(event, Event::SequenceStart(..) | Event::MappingStart(..));
         if depth + usize::from(nests) > MAX_LEVELS {
             return Err("recursion limit exceeded".into());
@@ -116,7 +118,7 @@ impl<'a> Loader<'a> {
         Ok(value)
     }
 
-    fn alias(&mut self, anchor: usize, depth: usize) -> Result<Value, String> {
+    fn alias(&mut self, anchor: usize, depth: usize) -> Result<Value, YamlError> {
         let value = self.anchors.get(&anchor).cloned().ok_or("an alias refers to a node that contains it")?;
         self.count_copy(&value)?;
         if depth + levels(&value) > MAX_LEVELS {
@@ -126,7 +128,7 @@ impl<'a> Loader<'a> {
     }
 
     /// Counts the copy of a value against the limit.
-    fn count_copy(&mut self, value: &Value) -> Result<(), String> {
+    fn count_copy(&mut self, value: &Value) -> Result<(), YamlError> {
         self.copied += size(value);
         if self.copied > MAX_COPIED {
             Err("document contains excessive aliasing".into())
@@ -135,7 +137,7 @@ impl<'a> Loader<'a> {
         }
     }
 
-    fn sequence(&mut self, depth: usize) -> Result<Value, String> {
+    fn sequence(&mut self, depth: usize) -> Result<Value, YamlError> {
         let mut list = Vec::new();
         loop {
             let event = self.next()?;
@@ -147,7 +149,7 @@ impl<'a> Loader<'a> {
         }
     }
 
-    fn mapping(&mut self, depth: usize) -> Result<Value, String> {
+    fn mapping(&mut self, depth: usize) -> Result<Value, YamlError> {
         let mut map = Map::new();
         let mut merged = Map::new();
         loop {

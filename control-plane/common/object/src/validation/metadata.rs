@@ -182,8 +182,8 @@ fn managed_fields(errors: &mut Errors, at: &At<'_, '_>) {
     }
 }
 
-/// Whether the desired state has changed: everything except type, metadata and status. The generation of kinds with
-/// `has_generation` counts this.
+/// Whether the desired state has changed: everything except type, metadata and status. The generation of most kinds
+/// counts this.
 pub fn desired_state_changed(new: &Value, old: &Value) -> bool {
     let is_desired = |key: &&String| !matches!(key.as_str(), "apiVersion" | "kind" | "metadata" | "status");
     let added = new.as_object().into_iter().flat_map(|new| new.keys()).filter(|key| old.get(key).is_none());

@@ -15,8 +15,6 @@ use skep_reports::Measure;
 const TOLERANCE: f64 = 30.0;
 /// Seconds after which a new pod should be ready.
 const START: f64 = 120.0;
-/// How the text of a fault says that a probe got no answer in time.
-const BY_TIMEOUT: &str = " by a timeout";
 /// The kinds of faults. One that comes first may cause those that follow.
 const ORDER: [Kind; 8] = [
     Kind::Node,
@@ -39,10 +37,38 @@ struct Fault<'a> {
     container: Option<&'a Container>,
     /// Whether it needs attention even if no request suffers.
     is_lasting: bool,
+    /// Whether a probe got no answer in time.
+    is_late: bool,
 }
 
 fn rank(kind: Option<Kind>) -> usize {
     ORDER.iter().position(|one| Some(*one) == kind).unwrap_or(ORDER.len())
+}
+
+/// How a probe has failed, according to the kubelet's warning.
+#[derive(PartialEq, Eq)]
+enum ProbeError {
+    Status(u16),
+    Refused,
+    Timeout,
+    Other,
+}
+
+impl ProbeError {
+    fn of(Warning { message, .. }: &Warning) -> Self {
+        match message.split_once("statuscode: ").and_then(|(_, code)| code.get(..3)?.parse().ok()) {
+            Some(status) => Self::Status(status),
+            None if message.contains("refused") => Self::Refused,
+            None if ["timeout", "timed out", "deadline"].iter().any(|word| message.contains(word)) => {
+                Self::Timeout
+            }
+            None => Self::Other,
+        }
+    }
+}
+
+fn is_timeout(warning: &Warning) -> bool {
+    ProbeError::of(warning) == ProbeError::Timeout
 }
 
 /// Why a probe fails. Its message is not repeated, since the output of a command may contain anything.
@@ -50,14 +76,11 @@ fn probe_failure(warning: &Warning, verb: &str) -> String {
     let message = &warning.message;
     let kind =
         ["Liveness", "Startup"].into_iter().find(|kind| message.starts_with(kind)).unwrap_or("Readiness");
-    let status = message.split_once("statuscode: ").and_then(|(_, code)| code.get(..3)?.parse::<u16>().ok());
-    let how = match status {
-        Some(status) => format!(" with status {status}"),
-        None if message.contains("refused") => " with a refused connection".to_owned(),
-        None if ["timeout", "timed out", "deadline"].iter().any(|word| message.contains(word)) => {
-            BY_TIMEOUT.to_owned()
-        }
-        None => String::new(),
+    let how = match ProbeError::of(warning) {
+        ProbeError::Status(status) => format!(" with status {status}"),
+        ProbeError::Refused => " with a refused connection".to_owned(),
+        ProbeError::Timeout => " by a timeout".to_owned(),
+        ProbeError::Other => String::new(),
     };
     format!("{verb} its {} probe{how}", kind.to_lowercase())
 }
@@ -90,7 +113,9 @@ impl<'a> Search<'a> {
     }
 
     fn fault(&self, pod: &'a Pod) -> Option<Fault<'a>> {
-        let fault = |kind, text, is_lasting| Some(Fault { kind, pod, text, container: None, is_lasting });
+        let fault = |kind, text, is_lasting| {
+            Some(Fault { kind, pod, text, container: None, is_lasting, is_late: false })
+        };
         let is_target = self.only.is_some_and(|only| only.name == pod.name);
         if !pod.has_ended && self.was_lost(&pod.node) && (!pod.is_deleted || self.has_served(pod)) {
             return fault(Kind::Node, String::new(), true);
@@ -150,7 +175,8 @@ impl<'a> Search<'a> {
             };
             let is_lasting =
                 (pod.is_live() || is_target) && (stays_down || kind != Kind::Crash || container.restarts > 2);
-            return Some(Fault { kind, pod, text, container: Some(container), is_lasting });
+            let is_late = kind == Kind::Probe && kills.is_some_and(is_timeout);
+            return Some(Fault { kind, pod, text, container: Some(container), is_lasting, is_late });
         }
         if !is_down || pod.has_ended {
             return None;
@@ -176,9 +202,10 @@ impl<'a> Search<'a> {
             let blocked = warning(&|one| reasons.contains(&one.reason.as_str()))?;
             return fault(Kind::Config, format!("cannot start: {}", blocked.message), waited >= 10.0);
         }
-        let text = warning(&|one| one.reason == "Unhealthy")
-            .map_or("runs, but is not ready".to_owned(), |probe| probe_failure(probe, "fails"));
+        let probe = warning(&|one| one.reason == "Unhealthy");
+        let text = probe.map_or("runs, but is not ready".to_owned(), |probe| probe_failure(probe, "fails"));
         fault(Kind::Probe, text, waited >= START || self.has_served(pod))
+            .map(|fault| Fault { is_late: probe.is_some_and(is_timeout), ..fault })
     }
 
     /// Whether clients have reached a pod in the hour.
@@ -197,7 +224,7 @@ impl<'a> Search<'a> {
     pub(super) fn faults(&self, pods: &[&'a Pod], must_last: bool, trail: &[&Party]) -> Option<Answer> {
         let faults = pods.iter().filter_map(|pod| self.fault(pod));
         let faults = Vec::from_iter(faults.filter(|fault| fault.is_lasting || !must_last));
-        let Fault { kind, pod, text, container, .. } =
+        let Fault { kind, pod, text, container, is_late, .. } =
             faults.iter().min_by_key(|fault| rank(Some(fault.kind)))?;
         let (party, namespace) = (Party::of(pod), &pod.namespace);
         let alike = faults.iter().filter(|fault| fault.kind == *kind && fault.pod.workload == pod.workload);
@@ -214,13 +241,12 @@ impl<'a> Search<'a> {
             evidence.push(format!("{} pods have this fault.", names.len()));
         }
         let exit = container.and_then(|container| container.exit.as_ref()?.at);
-        let is_late = text.contains(BY_TIMEOUT);
         if matches!(kind, Kind::Crash | Kind::Probe)
-            && let Some(answer) = self.blocked(pod, exit, is_late, trail)
+            && let Some(answer) = self.blocked(pod, exit, *is_late, trail)
         {
             return Some(answer.with([what]));
         }
-        evidence.extend(self.cpu_limit(&party).filter(|_| is_late));
+        evidence.extend(self.cpu_limit(&party).filter(|_| *is_late));
         let mut next = kubectl(&match (kind, container) {
             (Kind::Pending, _) => format!("skep why pod/{} -n {namespace}", pod.name),
             (Kind::Crash, Some(one)) if one.restarts > 0 => {
@@ -266,7 +292,7 @@ impl<'a> Search<'a> {
             pods.iter().filter(has_returned).find_map(|pod| Some((*pod, self.warning(pod, &is_failure)?)))?;
         let (Pod { namespace, name, .. }, text) = (pod, probe_failure(probe, "failed"));
         let what = format!("Pod {namespace}/{name} {text}.");
-        Some(match self.blocked(pod, None, text.contains(BY_TIMEOUT), trail) {
+        Some(match self.blocked(pod, None, is_timeout(probe), trail) {
             Some(answer) => answer.with([what]),
             None => {
                 let next = kubectl(&format!("describe pod -n {namespace} {name}"));

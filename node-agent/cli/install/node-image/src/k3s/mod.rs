@@ -124,7 +124,7 @@ fn await_manifests(paths: &Paths) -> Result<()> {
     api::wait("the folder of manifests", Duration::from_secs(30), || {
         let status = server.get("/skep/v1/status").map_err(|refusal| refusal.message)?;
         match status["manifests"].as_str() {
-            Some(summary) if summary.ends_with("changes are being applied") => Err(summary.to_owned()),
+            Some(summary) if status["applyingManifests"] == true => Err(summary.to_owned()),
             _ => Ok(()),
         }
     })
