@@ -1,11 +1,11 @@
 //! Namespaces and objects are brought back into a real server with its controllers and its default settings.
 
+use crate::fixture::{self, Process, program};
 use http::Method;
 use serde_json::{Value, json};
-use skep_client::{Config, HttpClient};
+use skep_client::HttpClient;
 use skep_object::json::{list, text};
 use skep_testing::wait;
-use std::process::{Child, Command};
 use tempfile::TempDir;
 
 const SHOP: &str = "/api/v1/namespaces/shop";
@@ -14,37 +14,20 @@ const DATABASES: &str = "/apis/example.org/v1/namespaces/shop/databases";
 const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 const VOLUMES: &str = "/api/v1/persistentvolumes";
 
-struct Process(Child);
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 struct Server {
     _process: Process,
     client: HttpClient,
     dir: TempDir,
 }
 
-fn program() -> Command {
-    Command::new(env!("CARGO_BIN_EXE_skep-server"))
-}
-
 impl Server {
     /// Returns after the first regular snapshot, which therefore has nothing of a test.
     async fn start() -> Server {
-        let (dir, mut command) = (tempfile::tempdir().unwrap(), program());
-        command.arg("--data-dir").arg(dir.path()).args(["--bind-address=127.0.0.1", "--secure-port=0"]);
-        let _process = Process(command.spawn().unwrap());
-        let client = wait::value("there is a regular snapshot", async || {
-            let client =
-                HttpClient::new(&Config::from_file(&dir.path().join("admin.kubeconfig")).ok()?, "test")
-                    .ok()?;
-            let status = client.json(Method::GET, "/skep/v1/status", "", None).await.ok()?;
-            text(&status, "snapshots").ends_with("UTC; no copy leaves this machine").then_some(client)
+        let dir = tempfile::tempdir().unwrap();
+        let _process = Process::start(&mut fixture::server(dir.path(), "0"));
+        let client = fixture::administrator(dir.path(), async |client| {
+            let status = client.json(Method::GET, "/skep/v1/status", "", None).await.unwrap_or_default();
+            text(&status, "snapshots").ends_with("UTC; no copy leaves this machine")
         })
         .await;
         Server { _process, client, dir }

@@ -1,5 +1,6 @@
 //! The server as envtest starts it, with certificates and keys that OpenSSL has made.
 
+use crate::fixture::{PROGRAM, Process};
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use http::Method;
 use serde_json::{Value, json};
@@ -8,7 +9,7 @@ use skep_object::Status;
 use skep_testing::wait;
 use std::fs;
 use std::path::Path;
-use std::process::{Child, Command};
+use std::process::Command;
 
 const ISSUER: &str = "https://issuer.test";
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
@@ -27,16 +28,6 @@ fn certify(dir: &Path, name: &str, subject: &str) {
     run("openssl", dir, &line);
 }
 
-/// A program that is killed on drop.
-struct Running(Child);
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 /// A folder with the programs, the certificates `apiserver`, `admin` and `stranger`, and the key `sa.key`.
 struct Folder {
     dir: tempfile::TempDir,
@@ -46,7 +37,7 @@ struct Folder {
 impl Folder {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        run(env!("CARGO_BIN_EXE_skep-server"), dir.path(), "envtest .");
+        run(PROGRAM, dir.path(), "envtest .");
         run("openssl", dir.path(), "genrsa -traditional -out sa.key 2048");
         certify(dir.path(), "apiserver", "/CN=server");
         certify(dir.path(), "admin", "/O=system:masters/CN=admin");
@@ -58,15 +49,15 @@ impl Folder {
         fs::read(self.dir.path().join(name)).unwrap_or_default()
     }
 
-    fn start(&self, program: &Path, more: &str, controllers: &str) -> Running {
+    fn start(&self, program: &Path, more: &str, controllers: &str) -> Process {
         let mut server = Command::new(program);
         server.current_dir(&self.dir).env("SKEP_ENVTEST_CONTROLLERS", controllers).args(more.split(' '));
         server.args(["--bind-address=127.0.0.1", "--client-ca-file=admin.crt"]);
-        Running(server.arg(format!("--secure-port={}", self.port)).spawn().unwrap())
+        Process::start(server.arg(format!("--secure-port={}", self.port)))
     }
 
     /// Starts `kube-apiserver`, and returns it with the client `admin`.
-    async fn start_for_tests(&self, more: &str, controllers: &str) -> (Running, Client) {
+    async fn start_for_tests(&self, more: &str, controllers: &str) -> (Process, Client) {
         let server =
             self.start(&self.dir.path().join("kube-apiserver"), &format!("--cert-dir=. {more}"), controllers);
         let admin = self.client("127.0.0.1", "apiserver.crt", self.certificate("admin"));
@@ -158,7 +149,7 @@ async fn tokens_have_the_given_issuer_and_key_and_stay_valid_with_a_former_one()
 async fn own_certificate_is_served_for_its_names_and_follows_its_files() {
     let folder = Folder::new();
     let flags = "--data-dir=data --tls-cert-file=apiserver.crt --tls-private-key-file=apiserver.key";
-    let _server = folder.start(env!("CARGO_BIN_EXE_skep-server").as_ref(), flags, "");
+    let _server = folder.start(PROGRAM.as_ref(), flags, "");
     let version = async |host, ca| folder.client(host, ca, folder.certificate("admin")).get(MAPS).await;
     wait::value("the server starts", async || version("localhost", "apiserver.crt").await.ok()).await;
     version("127.0.0.1", "data/pki/ca.crt").await.unwrap();

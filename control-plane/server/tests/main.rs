@@ -5,6 +5,7 @@
 mod bring_back;
 mod controllers;
 mod envtest;
+mod fixture;
 mod newer_kinds;
 mod released;
 mod servers;

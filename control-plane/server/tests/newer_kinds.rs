@@ -1,5 +1,6 @@
 //! The controllers of StorageVersionMigrations, DeviceTaintRules and ClusterTrustBundles in a running server, with their own rights.
 
+use crate::fixture::{self, Process};
 use serde_json::{Value, json};
 use skep_client::{
     Client, ClientExt, Collection, DeleteOptions, HttpClient, ListOptions, Patch, Target, WriteOptions,
@@ -8,36 +9,19 @@ use skep_object::conditions::{find, is_true};
 use skep_object::json::{list, text};
 use skep_testing::wait;
 use std::path::Path;
-use std::process::{Child, Command};
-
-/// Kills a server on drop.
-struct Running(Child);
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
 
 /// A server with its administrator.
 struct Server {
-    _process: Running,
+    _process: Process,
     client: HttpClient,
 }
 
 impl Server {
     async fn start(dir: &Path) -> Self {
-        let kubeconfig = dir.join("admin.kubeconfig");
-        let mut command = Command::new(env!("CARGO_BIN_EXE_skep-server"));
-        command.args(["--bind-address=127.0.0.1", "--secure-port=0", "--data-dir"]).arg(dir);
-        let process = Running(command.spawn().unwrap());
-        let client = wait::value("the server", async || {
-            let client = HttpClient::new(&skep_client::Config::from_file(&kubeconfig).ok()?, "test").ok()?;
-            client.get(&Collection::core("serviceaccounts").item("default", "default")).await.ok()?;
-            Some(client)
-        });
-        Server { _process: process, client: client.await }
+        let _process = Process::start(&mut fixture::server(dir, "0"));
+        let account = Collection::core("serviceaccounts").item("default", "default");
+        let client = fixture::administrator(dir, async |client| client.get(&account).await.is_ok()).await;
+        Server { _process, client }
     }
 
     async fn create(&self, collection: &Collection, body: Value) -> Value {

@@ -13,6 +13,7 @@
 //!
 //! The certificates may expire: the server renews its own when it starts, and rustls does not check the dates of a trusted CA.
 
+use crate::fixture::{self, Process};
 use http::Method;
 use serde_json::{Value, json};
 use skep_apiserver::rotation;
@@ -20,8 +21,8 @@ use skep_client::{Client, Collection, Config, HttpClient, WriteOptions};
 use skep_pki::Pki;
 use skep_testing::wait;
 use std::fs;
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
+use std::path::Path;
+use std::process::Command;
 
 /// How the data of an archive is opened.
 #[derive(Clone, Copy)]
@@ -58,7 +59,7 @@ cases! {
 }
 
 fn program(arguments: &[&str], data_dir: &Path) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_skep-server"));
+    let mut command = fixture::program();
     command.args(arguments).arg("--data-dir").arg(data_dir);
     command
 }
@@ -67,37 +68,21 @@ fn run(command: &mut Command) {
     assert!(command.status().unwrap().success(), "{command:?}");
 }
 
-/// A running server, which is killed on drop.
-struct Server {
-    process: Child,
-    kubeconfig: PathBuf,
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
-        // The next server may get the same port, and would then not change the file.
-        let _ = fs::remove_file(&self.kubeconfig);
-    }
-}
-
 /// Starts a server and waits until it is ready.
-async fn start(data_dir: &Path) -> (Server, HttpClient) {
+async fn start(data_dir: &Path) -> (Process, HttpClient) {
     let kubeconfig = data_dir.join("admin.kubeconfig");
     // The client must not connect to the address of the released server.
     let released = fs::read(&kubeconfig).ok();
     // Controllers would change the objects, and connect to the nodes in the data for their metrics.
-    let flags = ["--bind-address=127.0.0.1", "--secure-port=0", "--controllers=", "--scheduler=false"];
+    let flags = ["--controllers=", "--scheduler=false"];
     // Without a folder, the server leaves the record of the manifests as it is.
-    let process = program(&flags, data_dir).arg("--manifests-dir=").spawn().unwrap();
-    let mut server = Server { process, kubeconfig };
+    let mut server = Process::start(fixture::server(data_dir, "0").args(flags).arg("--manifests-dir="));
     let client = wait::value("the server is ready", async || {
-        assert_eq!(server.process.try_wait().unwrap(), None, "the server has ended");
-        if fs::read(&server.kubeconfig).ok() == released {
+        assert_eq!(server.child.try_wait().unwrap(), None, "the server has ended");
+        if fs::read(&kubeconfig).ok() == released {
             return None;
         }
-        let config = Config::from_file(&server.kubeconfig).ok()?;
+        let config = Config::from_file(&kubeconfig).ok()?;
         assert!(config.server.starts_with("https://127.0.0.1:"), "{}", config.server);
         let client = HttpClient::new(&config, "test").unwrap();
         client.send(Method::GET, "/readyz", "", Default::default()).await.ok()?;
@@ -174,19 +159,23 @@ async fn check(archive: &str, opening: Opening, count: usize) {
     run(program(&["--check-upgrade", "https://127.0.0.1:1"], &data_dir).env("TMPDIR", dir.path()));
     let (server, client) = start(&data_dir).await;
     assert_unchanged(&client, objects).await;
-    let url = Config::from_file(&server.kubeconfig).unwrap().server;
+    let kubeconfig = data_dir.join("admin.kubeconfig");
+    let url = Config::from_file(&kubeconfig).unwrap().server;
     run(program(&["--check-upgrade", &url], &data_dir).env("TMPDIR", dir.path()));
     let manifests = dir.path().join("manifests");
     if manifests.exists() {
         let (namespace, name) = skep_manifests::RECORD;
         let map = client.get(&Collection::core("configmaps").within(namespace).object(name)).await.unwrap();
         let status = skep_manifests::status(&manifests, skep_manifests::Record::read(&map), false);
-        assert_eq!(status, (Some(format!("1 applied from {}", manifests.display())), Vec::new()));
+        let summary = Some(format!("1 applied from {}", manifests.display()));
+        assert_eq!(status, skep_manifests::FolderStatus { summary, ..Default::default() });
     }
     let secrets = Collection::core("secrets").within("kept");
     let new = json!({"metadata": {"name": "new"}, "data": {"a": "Yg=="}});
     client.create(&secrets, new.clone(), &WriteOptions::default()).await.unwrap();
     drop((client, server));
+    // The next server may get the same port, and would then not change the file.
+    fs::remove_file(kubeconfig).unwrap();
 
     let (_server, client) = start(&data_dir).await;
     assert_unchanged(&client, objects).await;

@@ -1,21 +1,18 @@
 //! Snapshots of real servers, and of the data of the first release.
 
+use crate::fixture::{self, Process, program};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use skep_apiserver::encryption::{self, Settings};
 use skep_apiserver::snapshots;
-use skep_client::{Client, Collection, HttpClient, Informer, ListOptions, WriteOptions};
+use skep_client::{Client, Collection, Config, Informer, ListOptions, WriteOptions};
 use skep_pki::Pki;
 use skep_store::Store;
 use skep_testing::wait;
 use std::path::Path;
-use std::process::{Child, Command, Output};
+use std::process::{Command, Output};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-
-fn program() -> Command {
-    Command::new(env!("CARGO_BIN_EXE_skep-server"))
-}
 
 /// Runs an offline command.
 async fn run(arguments: Vec<String>) -> Output {
@@ -39,36 +36,23 @@ fn is_empty(dir: &Path) -> bool {
 
 /// A running server, which is killed on drop.
 struct Server {
-    process: Child,
+    _process: Process,
     client: Arc<dyn Client>,
     port: String,
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
-    }
 }
 
 impl Server {
     /// Starts a server and waits until it has created the cluster's initial objects.
     async fn start(data_dir: &Path, port: &str) -> Server {
-        let mut command = program();
-        command.arg("--data-dir").arg(data_dir).args(["--bind-address", "127.0.0.1", "--secure-port", port]);
+        let mut command = fixture::server(data_dir, port);
         command.args(["--snapshot-interval=1h", "--snapshot-dir"]).arg(data_dir.with_file_name("regular"));
-        let process = command.spawn().unwrap();
-        let kubeconfig = data_dir.join("admin.kubeconfig");
+        let _process = Process::start(&mut command);
         let default = Collection::core("namespaces").object("default");
-        let (client, url) = wait::value("the server starts", async || {
-            let config = skep_client::Config::from_file(&kubeconfig).ok()?;
-            let client = HttpClient::new(&config, "test").ok()?;
-            client.get(&default).await.ok()?;
-            Some((client, config.server))
-        })
-        .await;
+        let client =
+            fixture::administrator(data_dir, async |client| client.get(&default).await.is_ok()).await;
+        let url = Config::from_file(&data_dir.join("admin.kubeconfig")).unwrap().server;
         let port = url.rsplit(':').next().unwrap().to_owned();
-        Server { process, client: Arc::new(client), port }
+        Server { _process, client: Arc::new(client), port }
     }
 }
 

@@ -3,7 +3,7 @@
 use super::*;
 
 async fn import(old: &Server, action: &[&str]) -> std::process::Output {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_skep-server"));
+    let mut command = fixture::program();
     command.args(["import", "--kubeconfig"]).arg(old.dir.join("admin.kubeconfig")).args(action);
     tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap()
 }
@@ -97,14 +97,13 @@ async fn the_old_cluster_is_reached_through_the_proxy_of_the_environment() {
     let pki = skep_pki::Pki::open_or_create(&dir.path().join("pki"), jiff::Timestamp::now()).unwrap();
     let text = skep_pki::kubeconfig(&pki, "admin", &[], "https://old.localhost:1", jiff::Timestamp::now());
     fs::write(dir.path().join("kubeconfig"), text.unwrap()).unwrap();
-    let mut command = Command::new(env!("CARGO_BIN_EXE_skep-server"));
+    let mut command = fixture::program();
     command.args(["import", "--check", "--kubeconfig"]).arg(dir.path().join("kubeconfig"));
     command.env_clear().env("HTTPS_PROXY", format!("http://{}", proxy.local_addr().unwrap()));
-    let mut process = command.spawn().unwrap();
+    let process = Process::start(&mut command);
     let request = async { BufReader::new(proxy.accept().await?.0).lines().next_line().await };
     let request = tokio::time::timeout(std::time::Duration::from_secs(60), request).await;
-    process.kill().unwrap();
-    process.wait().unwrap();
+    drop(process);
     assert_eq!(request.unwrap().unwrap().unwrap(), "CONNECT old.localhost:1 HTTP/1.1");
 }
 

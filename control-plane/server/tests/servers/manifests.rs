@@ -36,7 +36,7 @@ async fn manifests_are_applied_in_order_and_deleted_only_on_request() {
     write("z.yaml", DEFINITION);
     server.flags = vec![format!("--manifests-dir={}", folder.display())];
     server.start().await;
-    says(&server, &["6 applied", "\"problems\":[]"]).await;
+    says(&server, &["6 applied", "\"problems\":[]", "\"applyingManifests\":false"]).await;
     let secret = "{apiVersion: v1, kind: Secret, metadata: {name: s}, stringData: {a: [hunter2]}}";
     write(
         "b.yaml",

@@ -9,56 +9,15 @@ mod rotation;
 mod settings;
 mod upgrade;
 
+use crate::fixture::{self, PROGRAM, Process};
 use serde_json::{Value, json};
 use skep_client::{Client, Collection, Config, HttpClient, WriteOptions};
 use skep_testing::wait::until;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
+use std::process::Command;
 
-const PROGRAM: &str = env!("CARGO_BIN_EXE_skep-server");
 const SERVER_TOKEN: &str = "abcdef.0123456789abcdef";
-
-/// A process of skep-server, which is killed on drop.
-struct Process {
-    child: Child,
-    output: tempfile::NamedTempFile,
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-        if std::thread::panicking() {
-            eprintln!("{}", self.output());
-        }
-    }
-}
-
-impl Process {
-    fn start(program: &Path, data_dir: &Path, arguments: &[&str]) -> Process {
-        let output = tempfile::NamedTempFile::new().unwrap();
-        let file = || output.as_file().try_clone().unwrap();
-        let mut command = Command::new(program);
-        command.args(arguments).arg("--data-dir").arg(data_dir).stdout(file()).stderr(file());
-        Process { child: command.spawn().unwrap(), output }
-    }
-
-    fn output(&self) -> String {
-        fs::read_to_string(self.output.path()).unwrap()
-    }
-
-    async fn says(&self, words: &str) {
-        until(&format!("the command says {words:?}"), async || self.output().contains(words)).await;
-    }
-
-    /// Waits for its end, and returns its output.
-    async fn ends(mut self, succeeds: bool) -> String {
-        until("the command ends", async || self.child.try_wait().unwrap().is_some()).await;
-        assert_eq!(self.child.wait().unwrap().success(), succeeds);
-        self.output()
-    }
-}
 
 struct Server {
     program: PathBuf,
@@ -94,17 +53,13 @@ impl Server {
             ]);
         }
         arguments.extend(self.flags.iter().map(String::as_str));
-        self.process = Some(Process::start(&self.program, &self.dir, &arguments));
+        self.process = Some(self.command(&arguments));
     }
 
     async fn start(&mut self) {
         self.launch();
         let settings = maps("kube-system").object("skep-config");
-        until("the server answers", async || match Config::from_file(&self.dir.join("admin.kubeconfig")) {
-            Ok(config) => client(&config).get(&settings).await.is_ok(),
-            Err(_) => false,
-        })
-        .await;
+        fixture::administrator(&self.dir, async |client| client.get(&settings).await.is_ok()).await;
     }
 
     fn config(&self) -> Config {
@@ -118,7 +73,7 @@ impl Server {
     }
 
     fn command(&self, arguments: &[&str]) -> Process {
-        Process::start(&self.program, &self.dir, arguments)
+        Process::start(Command::new(&self.program).args(arguments).arg("--data-dir").arg(&self.dir))
     }
 
     fn file(&self, name: &str) -> String {
