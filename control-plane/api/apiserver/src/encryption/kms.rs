@@ -3,15 +3,24 @@
 
 use super::EncryptionError;
 use super::provider::EncryptedKey;
-use super::wire::{self, Fields};
-use bytes::Bytes;
-use http::header::{CONTENT_TYPE, HeaderMap, TE};
-use http_body_util::{BodyExt, Full, Limited};
-use hyper::client::conn::http2;
+use futures::future::BoxFuture;
+use http::Uri;
+use http::uri::PathAndQuery;
+use http_body_util::Limited;
+use hyper::body::Incoming;
+use hyper::client::conn::http2::{self, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use prost::Message;
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::io;
 use std::path::PathBuf;
+use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::net::UnixStream;
+use tonic::body::Body;
+use tonic::client::{Grpc, GrpcService};
+use tonic_prost::ProstCodec;
 
 /// Maximum size of a response: its parts have at most 34 KiB.
 const RESPONSE: usize = 64 << 10;
@@ -19,6 +28,52 @@ const RESPONSE: usize = 64 << 10;
 const SHORT: usize = 1 << 10;
 /// Maximum size of the annotations.
 const ANNOTATIONS: usize = 32 << 10;
+
+#[derive(Message)]
+struct StatusResponse {
+    #[prost(string, tag = "1")]
+    version: String,
+    #[prost(string, tag = "2")]
+    health: String,
+    #[prost(string, tag = "3")]
+    key_id: String,
+}
+
+#[derive(Message)]
+struct EncryptRequest {
+    #[prost(bytes = "vec", tag = "1")]
+    plaintext: Vec<u8>,
+    #[prost(string, tag = "2")]
+    uid: String,
+}
+
+#[derive(Message)]
+struct EncryptResponse {
+    #[prost(bytes = "vec", tag = "1")]
+    ciphertext: Vec<u8>,
+    #[prost(string, tag = "2")]
+    key_id: String,
+    #[prost(btree_map = "string, bytes", tag = "3")]
+    annotations: BTreeMap<String, Vec<u8>>,
+}
+
+#[derive(Message)]
+struct DecryptRequest {
+    #[prost(bytes = "vec", tag = "1")]
+    ciphertext: Vec<u8>,
+    #[prost(string, tag = "2")]
+    uid: String,
+    #[prost(string, tag = "3")]
+    key_id: String,
+    #[prost(btree_map = "string, bytes", tag = "4")]
+    annotations: BTreeMap<String, Vec<u8>>,
+}
+
+#[derive(Message)]
+struct DecryptResponse {
+    #[prost(bytes = "vec", tag = "1")]
+    plaintext: Vec<u8>,
+}
 
 /// A KMS plugin.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,8 +87,7 @@ pub(super) struct Plugin {
 impl Plugin {
     /// Id of the key that the plugin encrypts with at present.
     pub(super) async fn key_id(&self) -> Result<String, EncryptionError> {
-        let status = self.call("Status", &[]).await?;
-        let (version, health, key_id) = (status.text(1), status.text(2), status.text(3));
+        let StatusResponse { version, health, key_id } = self.call("Status", ()).await?;
         if !["v2", "v2beta1"].contains(&version.as_str()) {
             return Err(self.failed(format!("it has the API version {version:?}, but v2 is required")));
         }
@@ -45,16 +99,13 @@ impl Plugin {
     }
 
     pub(super) async fn encrypt(&self, data_key: &[u8]) -> Result<EncryptedKey, EncryptionError> {
-        let mut request = Vec::new();
-        wire::put_field(&mut request, 1, data_key);
-        wire::put_field(&mut request, 2, uid().as_bytes());
-        let response = self.call("Encrypt", &request).await?;
-        let (content, key_id) = (response.bytes(1).to_vec(), response.text(2));
+        let request = EncryptRequest { plaintext: data_key.to_vec(), uid: uid() };
+        let EncryptResponse { ciphertext: content, key_id, annotations } =
+            self.call("Encrypt", request).await?;
         self.check_key_id(&key_id)?;
         if content.is_empty() || content.len() > SHORT {
             return Err(self.failed(format!("it returned a ciphertext of {} bytes", content.len())));
         }
-        let annotations = response.map(3).map_err(|why| self.failed(why))?;
         let size: usize = annotations.iter().map(|(name, value)| name.len() + value.len()).sum();
         if size > ANNOTATIONS {
             return Err(self.failed(format!("it returned annotations of {size} bytes")));
@@ -63,14 +114,10 @@ impl Plugin {
     }
 
     pub(super) async fn decrypt(&self, sealed: &EncryptedKey) -> Result<Vec<u8>, EncryptionError> {
-        let mut request = Vec::new();
-        wire::put_field(&mut request, 1, &sealed.content);
-        wire::put_field(&mut request, 2, uid().as_bytes());
-        wire::put_field(&mut request, 3, sealed.key_id.as_bytes());
-        for (name, value) in &sealed.annotations {
-            wire::put_entry(&mut request, 4, name, value);
-        }
-        Ok(self.call("Decrypt", &request).await?.bytes(1).to_vec())
+        let EncryptedKey { content: ciphertext, key_id, annotations } = sealed.clone();
+        let request = DecryptRequest { ciphertext, uid: uid(), key_id, annotations };
+        let DecryptResponse { plaintext } = self.call("Decrypt", request).await?;
+        Ok(plaintext)
     }
 
     fn check_key_id(&self, key_id: &str) -> Result<(), EncryptionError> {
@@ -84,43 +131,65 @@ impl Plugin {
         EncryptionError::Kms { name: self.name.clone(), socket: self.socket.clone(), why }
     }
 
-    async fn call(&self, method: &str, message: &[u8]) -> Result<Fields, EncryptionError> {
-        match tokio::time::timeout(self.timeout, self.exchange(method, message)).await {
+    async fn call<Q, A>(&self, method: &str, request: Q) -> Result<A, EncryptionError>
+    where
+        Q: Message + 'static,
+        A: Message + Default + 'static,
+    {
+        let exchange = async {
+            let channel = self.connect().await?;
+            let path = PathAndQuery::try_from(format!("/v2.KeyManagementService/{method}"))
+                .map_err(io::Error::other)?;
+            let mut client = Grpc::with_origin(channel, Uri::from_static("http://localhost"));
+            let response =
+                client.unary(tonic::Request::new(request), path, ProstCodec::<Q, A>::default()).await;
+            response.map(tonic::Response::into_inner).map_err(|status| io::Error::other(describe(&status)))
+        };
+        match tokio::time::timeout(self.timeout, exchange).await {
             Ok(response) => response.map_err(|why| self.failed(format!("{method}: {why}"))),
             Err(_) => Err(self.failed(format!("{method}: no response within {:?}", self.timeout))),
         }
     }
 
-    async fn exchange(&self, method: &str, message: &[u8]) -> Result<Fields, String> {
-        let stream = UnixStream::connect(&self.socket).await.map_err(|e| e.to_string())?;
-        let (mut sender, connection): (http2::SendRequest<Full<Bytes>>, _) =
-            http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await.map_err(|e| e.to_string())?;
+    async fn connect(&self) -> io::Result<Channel> {
+        let stream = TokioIo::new(UnixStream::connect(&self.socket).await?);
+        let (sender, connection): (SendRequest<Body>, _) =
+            http2::handshake(TokioExecutor::new(), stream).await.map_err(io::Error::other)?;
         // Ends when the sender is dropped.
         tokio::spawn(connection);
-        let request = http::Request::post(format!("http://localhost/v2.KeyManagementService/{method}"))
-            .header(CONTENT_TYPE, "application/grpc")
-            .header(TE, "trailers")
-            .body(Full::new(Bytes::from(wire::frame(message))))
-            .map_err(|e| e.to_string())?;
-        let response = sender.send_request(request).await.map_err(|e| e.to_string())?;
-        let (head, body) = response.into_parts();
-        if !head.status.is_success() {
-            return Err(format!("HTTP status {}", head.status));
-        }
-        let body = Limited::new(body, RESPONSE).collect().await.map_err(|e| e.to_string())?;
-        // A response without a message has its status in the header.
-        status(body.trailers().unwrap_or(&head.headers))?;
-        wire::message(&body.to_bytes())
+        Ok(Channel(sender))
     }
 }
 
-/// Fails unless the headers have the status 0.
-fn status(headers: &HeaderMap) -> Result<(), String> {
-    let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
-    match text("grpc-status") {
-        "0" => Ok(()),
-        "" => Err("the response has no gRPC status".to_owned()),
-        code => Err(format!("gRPC status {code}: {}", text("grpc-message"))),
+/// A connection to a plugin, which limits the size of responses.
+struct Channel(SendRequest<Body>);
+
+impl GrpcService<Body> for Channel {
+    type ResponseBody = Limited<Incoming>;
+    type Error = io::Error;
+    type Future = BoxFuture<'static, io::Result<http::Response<Self::ResponseBody>>>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.0.poll_ready(context).map_err(io::Error::other)
+    }
+
+    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+        let response = self.0.send_request(request);
+        Box::pin(async move {
+            let response = response.await.map_err(io::Error::other)?;
+            if !response.status().is_success() {
+                return Err(io::Error::other(format!("HTTP status {}", response.status())));
+            }
+            Ok(response.map(|body| Limited::new(body, RESPONSE)))
+        })
+    }
+}
+
+/// Why a call has failed. A status with a source comes from the connection, not from the plugin.
+fn describe(status: &tonic::Status) -> String {
+    match status.source() {
+        Some(cause) => cause.to_string(),
+        None => format!("gRPC status {}: {}", i32::from(status.code()), status.message()),
     }
 }
 

@@ -21,7 +21,6 @@ mod provider;
 mod seal;
 #[cfg(test)]
 mod tests;
-mod wire;
 
 pub use cipher::ACCESS_KEY;
 pub use commands::{enable, rotate, status};

@@ -1,6 +1,6 @@
 //! A key management service for tests.
 
-use crate::encryption::wire;
+use super::wire;
 use bytes::Bytes;
 use http::HeaderMap;
 use http_body_util::{BodyExt, Full};

@@ -2,6 +2,7 @@
 
 mod backup;
 mod kms;
+mod wire;
 
 use super::*;
 use kms::Service;

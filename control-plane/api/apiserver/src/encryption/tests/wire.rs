@@ -1,5 +1,5 @@
 //! Protobuf and the framing of gRPC, as far as the messages of key management services need them: fields of bytes and maps of them.
-//! Pure: no clock or I/O.
+//! The service of the tests uses this instead of the client's types, so that a wrong field number in those fails a test.
 
 use skep_api::protobuf::wire::{Reader, Wire, put_bytes};
 use std::collections::BTreeMap;
