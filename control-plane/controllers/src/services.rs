@@ -2,7 +2,7 @@
 
 use serde_json::{Map, Value, json};
 use skep_object::well_known;
-use skep_views::service::{ServicePort, TargetPort};
+use skep_views::service::{Port, TargetPort};
 use skep_views::{PodObject, ServiceObject};
 use std::net::IpAddr;
 
@@ -28,9 +28,9 @@ pub(crate) fn hostname<'p>(service: &ServiceObject, pod: &'p PodObject) -> Optio
 
 /// The Service's ports as ports of the pod; without those that the pod does not have.
 pub(crate) fn ports_of(service: &ServiceObject, pod: &PodObject) -> Vec<Value> {
-    let endpoint_port = |port: &ServicePort| {
+    let endpoint_port = |port: &Port| {
         let number = target(port, pod)?;
-        let mut out = json!({"name": port.name, "port": number, "protocol": port.protocol});
+        let mut out = json!({"name": port.name, "port": number, "protocol": protocol(port)});
         if let Some(app) = &port.app_protocol {
             out["appProtocol"] = app.as_str().into();
         }
@@ -44,15 +44,19 @@ pub(crate) fn port_numbers(service: &ServiceObject, pod: &PodObject) -> Vec<Opti
     service.spec.ports.iter().map(|port| target(port, pod)).collect()
 }
 
+fn protocol(port: &Port) -> &str {
+    port.protocol.as_deref().unwrap_or_default()
+}
+
 /// The number of a target port, which may be the name of a container port.
-fn target(port: &ServicePort, pod: &PodObject) -> Option<u16> {
+fn target(port: &Port, pod: &PodObject) -> Option<u16> {
     match &port.target_port {
-        None | Some(TargetPort::Number(0)) => Some(port.port),
+        None | Some(TargetPort::Number(0)) => Some(port.number().unwrap_or_default()),
         Some(TargetPort::Number(number)) => u16::try_from(*number).ok(),
         Some(TargetPort::Name(name)) => pod
             .long_running()
             .flat_map(|c| &c.ports)
-            .find(|p| p.name == *name && p.protocol == port.protocol)
+            .find(|p| p.name == *name && p.protocol == protocol(port))
             .map(|p| p.container_port),
     }
 }

@@ -2,11 +2,12 @@
 
 use crate::exclusion::{Answer, FRESH, Query};
 use parking_lot::{Mutex, RwLock};
-use serde::Deserialize;
 use skep_object::Object;
 use skep_object::well_known::SERVICE_NAME;
 use skep_routes::Name;
 use skep_routes::table::Upstream;
+use skep_views::EndpointSlice;
+use skep_views::service::Port;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
@@ -257,37 +258,6 @@ fn is_draining((endpoint, since): &(Arc<Endpoint>, Instant)) -> bool {
     endpoint.active.load(SeqCst) > 0 && since.elapsed() < MAX_DRAIN
 }
 
-/// The fields of an EndpointSlice that matter here.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct SliceFields {
-    ports: Option<Vec<PortFields>>,
-    endpoints: Option<Vec<EndpointFields>>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct PortFields {
-    name: Option<Box<str>>,
-    port: Option<u16>,
-    protocol: Option<String>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct EndpointFields {
-    addresses: Vec<String>,
-    conditions: Option<Conditions>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Conditions {
-    ready: Option<bool>,
-    serving: Option<bool>,
-    terminating: Option<bool>,
-}
-
 /// What is kept of an EndpointSlice.
 struct Slice {
     ports: Box<[(Box<str>, u16)]>,
@@ -299,20 +269,14 @@ struct Slice {
 
 impl Slice {
     fn of(object: &Object) -> Self {
-        let fields: SliceFields = object.read().unwrap_or_default();
-        let port = |port: PortFields| {
-            let number = port.port.filter(|_| port.protocol.is_none_or(|protocol| protocol == "TCP"))?;
-            Some((port.name.unwrap_or_default(), number))
-        };
-        let address = |endpoint: EndpointFields| {
-            let Conditions { ready, serving, terminating } = endpoint.conditions.unwrap_or_default();
-            let is_ready = ready.unwrap_or(true);
-            let address = endpoint.addresses.first()?.parse().ok()?;
-            (is_ready || (serving == Some(true) && terminating == Some(true))).then_some((address, !is_ready))
-        };
+        let slice = object.read::<EndpointSlice>().ok().filter(|slice| !slice.has_invalid_port());
+        let EndpointSlice { ports, endpoints, .. } = slice.unwrap_or_default();
+        let tcp = ports.iter().filter(|port| port.protocol() == "TCP");
+        let port = |port: &Port| Some((port.name.as_str().into(), port.number()?));
+        let usable = endpoints.iter().filter(|endpoint| endpoint.is_ready() || endpoint.still_serves());
         Slice {
-            ports: fields.ports.into_iter().flatten().filter_map(port).collect(),
-            addresses: fields.endpoints.into_iter().flatten().filter_map(address).collect(),
+            ports: tcp.filter_map(port).collect(),
+            addresses: usable.filter_map(|endpoint| Some((endpoint.ip()?, !endpoint.is_ready()))).collect(),
             is_listed: true,
         }
     }

@@ -5,6 +5,8 @@ use serde_json::Value;
 use skep_object::well_known::SERVICE_NAME;
 use skep_object::{GroupResource, Object, Status};
 use skep_registry::cache::Caches;
+use skep_views::service::Port;
+use skep_views::{EndpointSlice, Service, Text, View as _};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -47,10 +49,8 @@ impl Endpoint {
 }
 
 /// The name of the Service port with this number.
-fn port_name(service: &Value, port: u16) -> Option<&str> {
-    let found = list(service, "/spec/ports")
-        .find(|p| p.get("port").and_then(Value::as_u64) == Some(u64::from(port)))?;
-    Some(text(found, "/name"))
+fn port_name(service: &Service, port: u16) -> Option<&str> {
+    Some(service.spec.ports.iter().find(|p| p.number() == Some(port))?.name.as_str())
 }
 
 fn no_such_port(port: u16, service: &str) -> Status {
@@ -62,22 +62,19 @@ fn no_endpoints(service: &str) -> Status {
 }
 
 /// The ready backends of a Service port; those of the Service's first IP family come first.
-fn backends(service: &Value, slices: &[Value], port: &str) -> Vec<Backend> {
-    let family = text(service, "/spec/ipFamilies/0");
-    let mut sorted: Vec<&Value> = slices.iter().collect();
-    sorted.sort_by_key(|slice| text(slice, "/addressType") != family);
+fn backends(service: &Service, slices: &[EndpointSlice], port: &str) -> Vec<Backend> {
+    let family = service.spec.ip_families.first().map_or("", Text::as_str);
+    let mut sorted: Vec<&EndpointSlice> = slices.iter().collect();
+    sorted.sort_by_key(|slice| slice.address_type != family);
     let mut found = Vec::new();
     for slice in sorted {
-        let ports = list(slice, "/ports").filter(|p| text(p, "/name") == port);
-        let numbers = ports.filter_map(|p| u16::try_from(p.get("port")?.as_u64()?).ok());
-        for number in numbers {
-            let ready = |e: &&Value| e.pointer("/conditions/ready").and_then(Value::as_bool) != Some(false);
-            for endpoint in list(slice, "/endpoints").filter(ready) {
-                let Ok(address) = text(endpoint, "/addresses/0").parse() else { continue };
-                let name = text(endpoint, "/targetRef/name");
-                let is_pod = text(endpoint, "/targetRef/kind") == "Pod" && !name.is_empty();
-                let uid = || text(endpoint, "/targetRef/uid").to_owned();
-                let pod = is_pod.then(|| PodReference { name: name.to_owned(), uid: uid() });
+        for number in slice.ports.iter().filter(|p| p.name == port).filter_map(Port::number) {
+            for endpoint in slice.endpoints.iter().filter(|endpoint| endpoint.is_ready()) {
+                let Some(address) = endpoint.ip() else { continue };
+                let target = &endpoint.target;
+                let is_pod = target.kind == "Pod" && !target.name.is_empty();
+                let uid = || target.uid.as_deref().unwrap_or_default().to_owned();
+                let pod = is_pod.then(|| PodReference { name: target.name.to_string(), uid: uid() });
                 found.push(Backend { address, port: number, pod });
             }
         }
@@ -98,15 +95,16 @@ impl Services {
         Services { caches, next: AtomicUsize::new(0) }
     }
 
-    fn service(&self, namespace: &str, name: &str) -> Option<Arc<Object>> {
-        self.caches.peek(&GroupResource::new("", "services"), namespace, name)
+    fn service(&self, namespace: &str, name: &str) -> Option<Service> {
+        let service = self.caches.peek(&GroupResource::new("", "services"), namespace, name)?;
+        Some(Service::decode(&service))
     }
 
-    fn slices(&self, namespace: &str, name: &str) -> Vec<Value> {
+    fn slices(&self, namespace: &str, name: &str) -> Vec<EndpointSlice> {
         let resource = GroupResource::new("discovery.k8s.io", "endpointslices");
         let all = self.caches.peek_all(&resource, Some(namespace));
         let of = |o: &&Arc<Object>| o.meta().labels.get(SERVICE_NAME).is_some_and(|v| **v == *name);
-        all.iter().filter(of).map(|o| o.value()).collect()
+        all.iter().filter(of).map(|o| EndpointSlice::decode(o)).collect()
     }
 
     fn choose(&self, mut found: Vec<Backend>) -> Option<Backend> {
@@ -122,10 +120,9 @@ impl Services {
         let service = self
             .service(namespace, name)
             // As upstream: the message names `service`.
-            .ok_or_else(|| Status::not_found(&GroupResource::new("", "service"), name))?
-            .value();
-        if text(&service, "/spec/type") == "ExternalName" {
-            return Ok(Endpoint::other(text(&service, "/spec/externalName").to_owned(), port));
+            .ok_or_else(|| Status::not_found(&GroupResource::new("", "service"), name))?;
+        if service.spec.kind == "ExternalName" {
+            return Ok(Endpoint::other(service.spec.external_name.to_string(), port));
         }
         let port = port_name(&service, port).ok_or_else(|| no_such_port(port, name))?;
         let found = backends(&service, &self.slices(namespace, name), port);
@@ -145,7 +142,6 @@ impl Services {
             let what = if number.is_some() { "services" } else { "endpoints" };
             return Err(Status::not_found(&GroupResource::new("", what), requested.name));
         };
-        let service = service.value();
         let port = match number {
             Some(number) => {
                 port_name(&service, number).ok_or_else(|| no_such_port(number, requested.name))?
@@ -157,7 +153,7 @@ impl Services {
         if slices.is_empty() && self.caches.peek(&endpoints, namespace, requested.name).is_none() {
             return Err(Status::not_found(&endpoints, requested.name));
         }
-        let has_no_endpoints = slices.iter().all(|s| list(s, "/endpoints").next().is_none());
+        let has_no_endpoints = slices.iter().all(|slice| slice.endpoints.is_empty());
         if has_no_endpoints {
             return Err(no_endpoints(requested.name));
         }
@@ -200,16 +196,16 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn service() -> Value {
-        json!({"metadata": {"name": "s"}, "spec": {"ipFamilies": ["IPv4", "IPv6"],
-            "ports": [{"name": "web", "port": 80}, {"name": "tls", "port": 443}]}})
+    fn service() -> Service {
+        Service::from_tree(&json!({"metadata": {"name": "s"}, "spec": {"ipFamilies": ["IPv4", "IPv6"],
+            "ports": [{"name": "web", "port": 80}, {"name": "tls", "port": 443}]}}))
     }
 
     #[test]
     fn service_ports_are_found_by_number() {
         assert_eq!(port_name(&service(), 443), Some("tls"));
         assert_eq!(port_name(&service(), 81), None);
-        assert_eq!(port_name(&json!({"spec": {"ports": [{"port": 80}]}}), 80), Some(""));
+        assert_eq!(port_name(&Service::from_tree(&json!({"spec": {"ports": [{"port": 80}]}})), 80), Some(""));
     }
 
     #[test]
@@ -223,6 +219,7 @@ mod tests {
                     {"addresses": ["10.0.0.2"], "conditions": {"ready": false}},
                     {"addresses": ["10.0.0.3"], "conditions": {}}]}),
         ];
+        let slices = slices.each_ref().map(EndpointSlice::from_tree);
         let found = backends(&service(), &slices, "web");
         let found_backends: Vec<String> = found.iter().map(|b| format!("{} {}", b.address, b.port)).collect();
         assert_eq!(found_backends, ["10.0.0.1 8080", "10.0.0.3 8080", "fd00::9 8080"]);
@@ -237,7 +234,7 @@ mod tests {
             let pod = json!({"kind": "Pod", "name": "a", "uid": uid});
             let slice = json!({"ports": [{"name": "web", "port": 8080}],
                 "endpoints": [{"addresses": ["10.0.0.1"], "targetRef": pod}]});
-            Endpoint::of("d", backends(&service(), &[slice], "web").remove(0))
+            Endpoint::of("d", backends(&service(), &[EndpointSlice::from_tree(&slice)], "web").remove(0))
         };
         assert_eq!(endpoint("1"), endpoint("1"));
         assert_ne!(endpoint("1"), endpoint("2"));

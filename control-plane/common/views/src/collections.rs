@@ -1,7 +1,6 @@
 //! The collection of each built-in kind, in all namespaces.
 
-use skep_client::Collection;
-use skep_object::GroupVersion;
+use skep_object::{Collection, GroupVersion};
 use std::borrow::Cow;
 
 const fn collection(group: &'static str, version: &'static str, resource: &'static str) -> Collection {

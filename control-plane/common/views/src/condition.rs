@@ -1,9 +1,8 @@
 //! Conditions, for reading. [`skep_object::conditions`] writes them.
 
 use crate::Text;
-use crate::decode::Lenient;
+use crate::decode::Mode;
 use jiff::Timestamp;
-use serde::de::DeserializeSeed;
 use serde::{Deserialize, Deserializer};
 
 strings! {
@@ -31,6 +30,6 @@ impl Condition {
 
 impl<'de> Deserialize<'de> for Condition {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Ok(Lenient::at(&[]).deserialize(deserializer)?.unwrap_or_default())
+        Mode::Lenient.decode(deserializer)
     }
 }

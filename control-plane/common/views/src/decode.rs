@@ -1,10 +1,10 @@
-//! Lenient decoding in one pass, and the macros that declare views.
+//! Decoding in one pass, and the macros that declare views.
 //!
 //! Serde's derived decoders fail on `null` and on a wrong type. One such field would hide the whole object from all controllers.
 
 use jiff::Timestamp;
 use serde::de::value::MapAccessDeserializer;
-use serde::de::{DeserializeSeed, IgnoredAny, MapAccess, SeqAccess, Visitor};
+use serde::de::{DeserializeSeed, Error, IgnoredAny, MapAccess, SeqAccess, Unexpected, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 use skep_object::{Object, Quantity};
@@ -26,25 +26,61 @@ pub(crate) trait Field: Sized {
         None
     }
 
-    fn from_list<'de, A: SeqAccess<'de>>(list: A) -> Result<Option<Self>, A::Error> {
+    fn from_list<'de, A: SeqAccess<'de>>(list: A, _: Mode) -> Result<Option<Self>, A::Error> {
         IgnoredAny.visit_seq(list).map(|_| None)
     }
 
-    fn from_map<'de, A: MapAccess<'de>>(map: A) -> Result<Option<Self>, A::Error> {
+    fn from_map<'de, A: MapAccess<'de>>(map: A, _: Mode) -> Result<Option<Self>, A::Error> {
         IgnoredAny.visit_map(map).map(|_| None)
     }
 }
 
-/// Decodes the value that a path of keys leads to.
-pub(crate) struct Lenient<T>(&'static [&'static str], PhantomData<T>);
+/// What happens with a value that does not fit its field. A field that is missing or `null` has its default value in both modes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Mode {
+    /// The value counts as missing.
+    Lenient,
+    /// Decoding fails.
+    Strict,
+}
 
-impl<T> Lenient<T> {
-    pub(crate) fn at(path: &'static [&'static str]) -> Self {
-        Lenient(path, PhantomData)
+impl Mode {
+    /// The decoder of the value that a path of keys leads to.
+    pub(crate) fn at<T>(self, path: &'static [&'static str]) -> Decoder<T> {
+        Decoder { mode: self, path, field: PhantomData }
+    }
+
+    /// Decodes a whole value.
+    pub(crate) fn decode<'de, T: Field + Default, D: Deserializer<'de>>(
+        self,
+        json: D,
+    ) -> Result<T, D::Error> {
+        Ok(self.at::<T>(&[]).deserialize(json)?.unwrap_or_default())
+    }
+
+    fn misfit<E: Error>(self, found: Unexpected<'_>) -> Result<(), E> {
+        if self == Mode::Strict { Err(E::invalid_type(found, &"the type of the field")) } else { Ok(()) }
     }
 }
 
-impl<'de, T: Field> DeserializeSeed<'de> for Lenient<T> {
+/// Decodes the value that a path of keys leads to.
+pub(crate) struct Decoder<T> {
+    mode: Mode,
+    path: &'static [&'static str],
+    field: PhantomData<T>,
+}
+
+impl<T> Decoder<T> {
+    /// The result for a JSON value and its conversion, which counts only at the end of the path.
+    fn finish<E: Error>(self, found: Unexpected<'_>, converted: Option<T>) -> Result<Option<T>, E> {
+        match converted {
+            Some(value) if self.path.is_empty() => Ok(Some(value)),
+            _ => self.mode.misfit(found).map(|()| None),
+        }
+    }
+}
+
+impl<'de, T: Field> DeserializeSeed<'de> for Decoder<T> {
     type Value = Option<T>;
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Option<T>, D::Error> {
@@ -52,7 +88,7 @@ impl<'de, T: Field> DeserializeSeed<'de> for Lenient<T> {
     }
 }
 
-impl<'de, T: Field> Visitor<'de> for Lenient<T> {
+impl<'de, T: Field> Visitor<'de> for Decoder<T> {
     type Value = Option<T>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -63,36 +99,40 @@ impl<'de, T: Field> Visitor<'de> for Lenient<T> {
         Ok(None)
     }
 
-    fn visit_f64<E>(self, _: f64) -> Result<Option<T>, E> {
-        Ok(None)
+    fn visit_f64<E: Error>(self, value: f64) -> Result<Option<T>, E> {
+        self.finish(Unexpected::Float(value), None)
     }
 
-    fn visit_bool<E>(self, value: bool) -> Result<Option<T>, E> {
-        Ok(T::from_bool(value).filter(|_| self.0.is_empty()))
+    fn visit_bool<E: Error>(self, value: bool) -> Result<Option<T>, E> {
+        self.finish(Unexpected::Bool(value), T::from_bool(value))
     }
 
-    fn visit_i64<E>(self, value: i64) -> Result<Option<T>, E> {
-        Ok(T::from_integer(value).filter(|_| self.0.is_empty()))
+    fn visit_i64<E: Error>(self, value: i64) -> Result<Option<T>, E> {
+        self.finish(Unexpected::Signed(value), T::from_integer(value))
     }
 
-    fn visit_u64<E>(self, value: u64) -> Result<Option<T>, E> {
-        Ok(i64::try_from(value).ok().and_then(T::from_integer).filter(|_| self.0.is_empty()))
+    fn visit_u64<E: Error>(self, value: u64) -> Result<Option<T>, E> {
+        self.finish(Unexpected::Unsigned(value), i64::try_from(value).ok().and_then(T::from_integer))
     }
 
-    fn visit_str<E>(self, value: &str) -> Result<Option<T>, E> {
-        Ok(T::from_text(value).filter(|_| self.0.is_empty()))
+    fn visit_str<E: Error>(self, value: &str) -> Result<Option<T>, E> {
+        self.finish(Unexpected::Str(value), T::from_text(value))
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, list: A) -> Result<Option<T>, A::Error> {
-        Ok(T::from_list(list)?.filter(|_| self.0.is_empty()))
+        let converted = T::from_list(list, self.mode)?;
+        self.finish(Unexpected::Seq, converted)
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Option<T>, A::Error> {
-        let Some((first, rest)) = self.0.split_first() else { return T::from_map(map) };
+        let Some((first, rest)) = self.path.split_first() else {
+            let converted = T::from_map(map, self.mode)?;
+            return self.finish(Unexpected::Map, converted);
+        };
         let mut found = None;
         while let Some(Key(key)) = map.next_key()? {
             if key == *first {
-                found = map.next_value_seed(Lenient::at(rest))?;
+                found = map.next_value_seed(self.mode.at(rest))?;
             } else {
                 map.next_value::<IgnoredAny>()?;
             }
@@ -108,23 +148,23 @@ pub(crate) struct Key<'a>(#[serde(borrow)] pub(crate) Cow<'a, str>);
 
 /// Decodes the view of an object.
 pub(crate) fn object<T: Field + Default>(object: &Object) -> T {
-    let view = Lenient::at(&[]).deserialize(&mut serde_json::Deserializer::from_slice(object.body()));
+    let view: Result<T, _> = Mode::Lenient.decode(&mut serde_json::Deserializer::from_slice(object.body()));
     // The JSON was parsed when the object was created, so only a defect can cause an error.
     let view =
         view.inspect_err(|error| tracing::error!(object = object.meta().key(), %error, "invalid JSON"));
-    view.ok().flatten().unwrap_or_default()
+    view.unwrap_or_default()
 }
 
 /// Implements [`Field`] for a struct, from the key of each field or a path of keys. Two paths must not begin with the same key.
 macro_rules! fields {
     ($name:ty { $($field:ident = $key:literal $(/ $deeper:literal)*,)* }) => {
         impl $crate::decode::Field for $name {
-            fn from_map<'de, A: serde::de::MapAccess<'de>>(mut map: A) -> Result<Option<Self>, A::Error> {
+            fn from_map<'de, A: serde::de::MapAccess<'de>>(mut map: A, mode: $crate::decode::Mode) -> Result<Option<Self>, A::Error> {
                 let mut view = Self::default();
                 while let Some($crate::decode::Key(key)) = map.next_key()? {
                     match &*key {
                         $($key => {
-                            let seed = $crate::decode::Lenient::at(&[$($deeper),*]);
+                            let seed = mode.at(&[$($deeper),*]);
                             view.$field = map.next_value_seed(seed)?.unwrap_or_default();
                         })*
                         _ => _ = map.next_value::<serde::de::IgnoredAny>()?,
@@ -157,6 +197,12 @@ macro_rules! views {
         $(impl $crate::$view for $name {
             fn decode(object: &skep_object::Object) -> Self {
                 $crate::decode::object(object)
+            }
+        }
+
+        impl<'de> serde::Deserialize<'de> for $name {
+            fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+                $crate::decode::Mode::Strict.decode(deserializer)
             }
         })?
     )*};
@@ -217,12 +263,12 @@ macro_rules! wrapper {
                 T::from_integer(value).map($wrap)
             }
 
-            fn from_list<'de, A: SeqAccess<'de>>(list: A) -> Result<Option<Self>, A::Error> {
-                Ok(T::from_list(list)?.map($wrap))
+            fn from_list<'de, A: SeqAccess<'de>>(list: A, mode: Mode) -> Result<Option<Self>, A::Error> {
+                Ok(T::from_list(list, mode)?.map($wrap))
             }
 
-            fn from_map<'de, A: MapAccess<'de>>(map: A) -> Result<Option<Self>, A::Error> {
-                Ok(T::from_map(map)?.map($wrap))
+            fn from_map<'de, A: MapAccess<'de>>(map: A, mode: Mode) -> Result<Option<Self>, A::Error> {
+                Ok(T::from_map(map, mode)?.map($wrap))
             }
         }
     };
@@ -234,10 +280,15 @@ wrapper!(Box<T>, Box::new);
 /// The elements of a list that are of the right type and pass a filter.
 pub(crate) fn elements<'de, T: Field, A: SeqAccess<'de>>(
     mut list: A,
+    mode: Mode,
     is_kept: fn(&T) -> bool,
 ) -> Result<Box<[T]>, A::Error> {
     let mut all = Vec::new();
-    while let Some(element) = list.next_element_seed(Lenient::at(&[]))? {
+    while let Some(element) = list.next_element_seed(mode.at::<T>(&[]))? {
+        if element.is_none() {
+            // In a list, `null` does not fit either.
+            mode.misfit::<A::Error>(Unexpected::Unit)?;
+        }
         all.extend(element.filter(is_kept));
     }
     Ok(exact(all))
@@ -251,8 +302,8 @@ pub(crate) fn exact<T>(mut elements: Vec<T>) -> Box<[T]> {
 }
 
 impl<T: Field> Field for Box<[T]> {
-    fn from_list<'de, A: SeqAccess<'de>>(list: A) -> Result<Option<Self>, A::Error> {
-        elements(list, |_| true).map(Some)
+    fn from_list<'de, A: SeqAccess<'de>>(list: A, mode: Mode) -> Result<Option<Self>, A::Error> {
+        elements(list, mode, |_| true).map(Some)
     }
 }
 
@@ -265,6 +316,12 @@ impl Field for bool {
 impl Field for i64 {
     fn from_integer(value: i64) -> Option<Self> {
         Some(value)
+    }
+}
+
+impl Field for i32 {
+    fn from_integer(value: i64) -> Option<Self> {
+        value.try_into().ok()
     }
 }
 
@@ -298,7 +355,7 @@ impl Field for Quantity {
 
 /// A JSON object that stays a tree.
 impl Field for Value {
-    fn from_map<'de, A: MapAccess<'de>>(map: A) -> Result<Option<Self>, A::Error> {
+    fn from_map<'de, A: MapAccess<'de>>(map: A, _: Mode) -> Result<Option<Self>, A::Error> {
         Value::deserialize(MapAccessDeserializer::new(map)).map(Some)
     }
 }
@@ -308,7 +365,7 @@ impl Field for Value {
 pub struct Present;
 
 impl Field for Present {
-    fn from_map<'de, A: MapAccess<'de>>(map: A) -> Result<Option<Self>, A::Error> {
+    fn from_map<'de, A: MapAccess<'de>>(map: A, _: Mode) -> Result<Option<Self>, A::Error> {
         IgnoredAny.visit_map(map).map(|_| Some(Present))
     }
 }

@@ -1,13 +1,14 @@
 //! One way to read objects: typed, partial views of the common kinds, and the [`collections`] of all built-in kinds that are used.
 //!
-//! A [`View`] has the fields that controllers and the scheduler decide by, without those in [`Meta`]. A version of an object is decoded
-//! once, and the result is shared within the process. Views are only read: a write is a patch, or an edit of [`Object::value`], so that
-//! unknown fields survive. Pure: no clock or I/O.
+//! A [`View`] has the fields that Skep's programs decide by, without those in [`Meta`]. Views are only read: a write is a patch, or an
+//! edit of [`Object::value`], so that unknown fields survive. Pure: no clock or I/O.
 //!
-//! Decoding cannot fail. A field that is missing, `null` or of another type has its default value, and no other field is affected.
+//! A field that is missing or `null` has its default value. With the methods of [`View`], so has a field of another type, and no other
+//! field is affected. Through serde, as with [`Object::read`], such a field is an error, for readers that then ignore the whole object.
 //!
-//! Each view lives as long as its version, so every field costs memory for every object. Large fields that are rarely needed get a view
-//! of their own, such as [`PodTolerations`].
+//! With [`View::of`], a version of an object is decoded once, and the result is shared within the process. The view then lives as long
+//! as its version, so every field costs memory for every object. Large fields that are rarely needed get a view of their own, such as
+//! [`PodTolerations`]. The programs of a node have little memory, and keep no views.
 
 #[macro_use]
 mod decode;
@@ -15,6 +16,7 @@ mod decode;
 pub mod collections;
 mod condition;
 pub mod devices;
+pub mod endpoints;
 mod metadata;
 pub mod node;
 pub mod pod;
@@ -28,13 +30,15 @@ pub mod workload;
 pub use condition::{Condition, ConditionStatus};
 pub use decode::Present;
 pub use devices::DeviceTaintRule;
+pub use endpoints::{EndpointSlice, SliceObject};
 pub use metadata::{Annotations, Metadata};
 pub use node::{Lease, Node, NodeObject};
 pub use pod::{Availability, Pod, PodObject, PodPhase, PodTolerations};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
-pub use service::{EndpointSlice, Service, ServiceObject};
-use skep_object::{Meta, Object};
+pub use service::{Service, ServiceObject};
+use skep_object::{Meta, Object, ObjectError};
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 pub use storage::{
@@ -65,6 +69,14 @@ pub trait View: Sized + Send + Sync + 'static {
     fn of(object: &Object) -> Arc<Self> {
         object.derived(Self::decode)
     }
+
+    /// Decodes a JSON tree. The view is empty if the tree is not an object of the API.
+    fn from_tree(tree: &Value) -> Self
+    where
+        Self: Default,
+    {
+        Object::from_wire(tree.clone()).map(|object| Self::decode(&object)).unwrap_or_default()
+    }
 }
 
 /// A version of an object together with its view, for code that needs the view's fields and the [`Meta`]. Clones share both.
@@ -86,6 +98,17 @@ impl<V: View> Decoded<V> {
     /// Pairs each version with its shared view.
     pub fn all(objects: impl IntoIterator<Item = Arc<Object>>) -> Vec<Self> {
         objects.into_iter().map(Self::new).collect()
+    }
+
+    /// Pairs a version with a view from [`Object::read`], which the version does not keep.
+    ///
+    /// # Errors
+    /// A field has an invalid type.
+    pub fn read(object: &Arc<Object>) -> Result<Self, ObjectError>
+    where
+        V: DeserializeOwned,
+    {
+        Ok(Decoded { view: Arc::new(object.read()?), object: object.clone() })
     }
 
     /// The metadata of the version.

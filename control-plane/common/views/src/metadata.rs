@@ -1,6 +1,6 @@
 //! The metadata that [`skep_object::Meta`] lacks.
 
-use crate::decode::{Field, Key, Lenient};
+use crate::decode::{Field, Key, Mode};
 use crate::{Text, TextMap};
 use jiff::Timestamp;
 use serde::de::{IgnoredAny, MapAccess};
@@ -40,11 +40,11 @@ fn is_kept(key: &str) -> bool {
 }
 
 impl Field for Annotations {
-    fn from_map<'de, A: MapAccess<'de>>(mut map: A) -> Result<Option<Self>, A::Error> {
+    fn from_map<'de, A: MapAccess<'de>>(mut map: A, mode: Mode) -> Result<Option<Self>, A::Error> {
         let mut entries: Vec<(Text, Text)> = Vec::new();
         while let Some(Key(key)) = map.next_key()? {
             if is_kept(&key) {
-                entries.extend(map.next_value_seed(Lenient::at(&[]))?.map(|value| ((&*key).into(), value)));
+                entries.extend(map.next_value_seed(mode.at(&[]))?.map(|value| ((&*key).into(), value)));
             } else {
                 map.next_value::<IgnoredAny>()?;
             }

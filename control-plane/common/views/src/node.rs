@@ -1,6 +1,6 @@
 //! Nodes and their leases.
 
-use crate::decode::{Field, elements};
+use crate::decode::{Field, Mode, elements};
 use crate::{ConditionStatus, Decoded, Metadata, Text};
 use serde::de::{MapAccess, SeqAccess};
 use serde_json::Value;
@@ -74,8 +74,8 @@ fields!(Taint {
 });
 
 impl Field for Quantities {
-    fn from_map<'de, A: MapAccess<'de>>(map: A) -> Result<Option<Self>, A::Error> {
-        Ok(Some(quantities(Value::from_map(map)?.as_ref())))
+    fn from_map<'de, A: MapAccess<'de>>(map: A, mode: Mode) -> Result<Option<Self>, A::Error> {
+        Ok(Some(quantities(Value::from_map(map, mode)?.as_ref())))
     }
 }
 
@@ -147,8 +147,8 @@ fields!(Image {
 });
 
 impl Field for Images {
-    fn from_list<'de, A: SeqAccess<'de>>(list: A) -> Result<Option<Self>, A::Error> {
-        let images: Box<[Image]> = elements(list, |_| true)?;
+    fn from_list<'de, A: SeqAccess<'de>>(list: A, mode: Mode) -> Result<Option<Self>, A::Error> {
+        let images: Box<[Image]> = elements(list, mode, |_| true)?;
         let sizes =
             images.iter().flat_map(|image| image.names.iter().map(|name| (image_id(name), image.size)));
         Ok(Some(Images(Arc::new(sizes.collect()))))

@@ -1,6 +1,6 @@
 //! Pods.
 
-use crate::decode::{Field, elements};
+use crate::decode::{Field, Mode, elements};
 use crate::{Condition, ConditionStatus, Decoded, Metadata, Present, Text, TextMap};
 use jiff::Timestamp;
 use serde::de::SeqAccess;
@@ -146,9 +146,9 @@ impl Deref for ClaimVolumes {
 }
 
 impl Field for ClaimVolumes {
-    fn from_list<'de, A: SeqAccess<'de>>(list: A) -> Result<Option<Self>, A::Error> {
+    fn from_list<'de, A: SeqAccess<'de>>(list: A, mode: Mode) -> Result<Option<Self>, A::Error> {
         let has_claim = |volume: &PodVolume| volume.claim_name.is_some() || volume.ephemeral.is_some();
-        Ok(Some(ClaimVolumes(elements(list, has_claim)?)))
+        Ok(Some(ClaimVolumes(elements(list, mode, has_claim)?)))
     }
 }
 

@@ -1,4 +1,4 @@
-//! Services and EndpointSlices.
+//! Services.
 
 use crate::decode::Field;
 use crate::{Decoded, Metadata, Text, TextMap};
@@ -14,44 +14,75 @@ views! {
     struct Service: View {
         metadata: Metadata = "metadata",
         spec: ServiceSpec = "spec",
+        ingress: Box<[Ingress]> = "status" / "loadBalancer" / "ingress",
     }
 
     /// The spec of a Service.
     struct ServiceSpec {
         kind: Text = "type",
         selector: Option<TextMap> = "selector",
-        ports: Box<[ServicePort]> = "ports",
+        ports: Box<[Port]> = "ports",
         cluster_ip: Text = "clusterIP",
         cluster_ips: Box<[Text]> = "clusterIPs",
         ip_families: Box<[Text]> = "ipFamilies",
         publish_not_ready_addresses: bool = "publishNotReadyAddresses",
         traffic_distribution: Option<Text> = "trafficDistribution",
+        external_name: Text = "externalName",
+        external_ips: Box<[Text]> = "externalIPs",
+        source_ranges: Box<[Text]> = "loadBalancerSourceRanges",
+        health_check_node_port: Option<i32> = "healthCheckNodePort",
+        internal_traffic_policy: TrafficPolicy = "internalTrafficPolicy",
+        external_traffic_policy: TrafficPolicy = "externalTrafficPolicy",
+        session_affinity: SessionAffinity = "sessionAffinity",
+        affinity_seconds: Option<i64> = "sessionAffinityConfig" / "clientIP" / "timeoutSeconds",
     }
 
-    /// A port of a Service.
-    struct ServicePort {
+    /// A port of a Service or of an EndpointSlice. Numbers are as wide as in the API, so that an invalid one affects no other port.
+    #[derive(Hash)]
+    struct Port {
+        /// Empty for the only port.
         name: Text = "name",
-        protocol: Text = "protocol",
-        port: u16 = "port",
-        target_port: Option<TargetPort> = "targetPort",
+        /// Without it, the protocol is TCP.
+        protocol: Option<Text> = "protocol",
+        port: Option<i32> = "port",
         app_protocol: Option<Text> = "appProtocol",
+        /// Only for Services.
+        target_port: Option<TargetPort> = "targetPort",
+        /// Only for Services.
+        node_port: Option<i32> = "nodePort",
     }
 
-    /// An EndpointSlice.
-    struct EndpointSlice: View {
-        endpoints: Box<[Endpoint]> = "endpoints",
+    /// An address of a Service's load balancer.
+    struct Ingress {
+        ip: Text = "ip",
+        ip_mode: Option<Text> = "ipMode",
+    }
+}
+
+strings! {
+    /// Which endpoints a node uses for a Service.
+    enum TrafficPolicy { Cluster, Local }
+}
+
+strings! {
+    /// What keeps the connections of a client at one endpoint.
+    enum SessionAffinity { ClientIP }
+}
+
+impl Port {
+    /// Its number, if it has a valid one.
+    pub fn number(&self) -> Option<u16> {
+        self.port?.try_into().ok()
     }
 
-    /// An endpoint of an EndpointSlice.
-    struct Endpoint {
-        /// Without this condition, the endpoint counts as ready.
-        ready: Option<bool> = "conditions" / "ready",
-        node_name: Option<Text> = "nodeName",
+    /// Its protocol, which is TCP by default.
+    pub fn protocol(&self) -> &str {
+        self.protocol.as_deref().unwrap_or("TCP")
     }
 }
 
 /// The port of the pods that a port of a Service leads to.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum TargetPort {
     /// Its number; 0 for the number of the Service's port.
     Number(i64),

@@ -106,6 +106,38 @@ fn a_target_port_is_a_number_or_a_name() {
 }
 
 #[test]
+fn serde_refuses_values_of_another_type_but_not_null() {
+    let slice = |endpoint: &Value| {
+        object(json!({"ports": null, "endpoints": [endpoint, {"addresses": ["a.example", "10.0.0.1"]}]}))
+    };
+    let ips = |slice: EndpointSlice| Vec::from_iter(slice.ips().map(|ip| ip.to_string()));
+    for odd in [json!(null), json!(1), json!({"addresses": [1.5]}), json!({"conditions": {"ready": "no"}})] {
+        assert!(slice(&odd).read::<EndpointSlice>().is_err(), "{odd}");
+        assert_eq!(ips(EndpointSlice::decode(&slice(&odd))), ["10.0.0.1"], "{odd}");
+    }
+    for unknown in [json!({}), json!({"conditions": null}), json!({"conditions": {"ready": null}})] {
+        let read: EndpointSlice = slice(&unknown).read().unwrap();
+        assert!(read.endpoints[0].is_ready() && !read.endpoints[0].still_serves(), "{unknown}");
+        assert_eq!(read, EndpointSlice::from_tree(&slice(&unknown).value()));
+    }
+    assert!(object(json!({"status": {"loadBalancer": []}})).read::<Service>().is_err());
+}
+
+#[test]
+fn a_port_out_of_range_is_decoded_without_a_number() {
+    let slice = |port: i32| object(json!({"ports": [{"port": port}, {}]})).read::<EndpointSlice>().unwrap();
+    assert_eq!([80, 70_000].map(|port| slice(port).ports[0].number()), [Some(80), None]);
+    assert_eq!([80, 70_000].map(|port| slice(port).has_invalid_port()), [false, true]);
+}
+
+#[test]
+fn a_version_does_not_keep_a_view_that_is_read() {
+    let version = object(json!({"addressType": "IPv4"}));
+    assert_eq!(SliceObject::read(&version).unwrap().address_type, "IPv4");
+    assert_eq!(version.derived(|_| EndpointSlice::default()).address_type, "");
+}
+
+#[test]
 fn the_class_annotation_takes_precedence() {
     let class = |annotations: Value| {
         let tree = json!({"metadata": {"annotations": annotations}, "spec": {"storageClassName": "field"}});

@@ -1,6 +1,6 @@
 //! Compact strings and maps of strings.
 
-use crate::decode::{Field, Key, Lenient, exact};
+use crate::decode::{Field, Key, Mode, exact};
 use serde::de::MapAccess;
 use serde::{Serialize, Serializer};
 use std::fmt;
@@ -29,6 +29,12 @@ impl Deref for Text {
 impl From<&str> for Text {
     fn from(text: &str) -> Self {
         Text(text.into())
+    }
+}
+
+impl From<Text> for Box<str> {
+    fn from(text: Text) -> Self {
+        text.0
     }
 }
 
@@ -102,10 +108,10 @@ impl Serialize for TextMap {
 }
 
 impl Field for TextMap {
-    fn from_map<'de, A: MapAccess<'de>>(mut map: A) -> Result<Option<Self>, A::Error> {
+    fn from_map<'de, A: MapAccess<'de>>(mut map: A, mode: Mode) -> Result<Option<Self>, A::Error> {
         let mut entries: Vec<(Text, Text)> = Vec::new();
         while let Some(Key(key)) = map.next_key()? {
-            entries.push(((&*key).into(), map.next_value_seed(Lenient::at(&[]))?.unwrap_or_default()));
+            entries.push(((&*key).into(), map.next_value_seed(mode.at(&[]))?.unwrap_or_default()));
         }
         Ok(Some(entries.into()))
     }

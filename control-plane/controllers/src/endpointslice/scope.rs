@@ -1,20 +1,23 @@
 //! The EndpointSlices that one round reads and writes: all of a Service, or only those that the changed pods or nodes need.
 
-use super::plan::{Group, MAX, Plan, Slice};
+use super::plan::{MAX, Plan, Slice};
 use crate::changes::Names;
 use crate::runtime::{Key, ObservedWrites};
 use futures::future::join_all;
-use serde::Deserialize;
-use serde_json::Value;
 use skep_client::{Client, DeleteOptions, Indexer, Informer, WriteOptions};
 use skep_object::well_known::{SERVICE_NAME, SLICE_MANAGED_BY};
 use skep_object::{Object, Status};
 use skep_views::collections::ENDPOINT_SLICES;
+use skep_views::service::Port;
+use skep_views::{EndpointSlice, Text};
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 /// The revisions of a Service's slices, by name.
 pub(crate) type Revisions = BTreeMap<Box<str>, u64>;
+
+/// The address family and the ports of a slice, which all its endpoints share.
+type Group = (Text, Box<[Port]>);
 
 /// What a slice is chosen by.
 struct Members {
@@ -23,34 +26,12 @@ struct Members {
     names: Box<[Box<str>]>,
 }
 
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct SliceFields {
-    address_type: String,
-    ports: Option<Vec<Value>>,
-    endpoints: Option<Vec<EndpointFields>>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct EndpointFields {
-    target_ref: Option<TargetFields>,
-}
-
-#[derive(Deserialize)]
-struct TargetFields {
-    name: Option<Box<str>>,
-}
-
 impl Members {
     fn of(slice: &Object) -> Arc<Self> {
         slice.derived(|slice| {
-            let SliceFields { address_type, ports, endpoints } = slice.read().unwrap_or_default();
-            let targets = endpoints.into_iter().flatten().map(|endpoint| endpoint.target_ref?.name);
-            Members {
-                group: (address_type, Value::from(ports.unwrap_or_default()).to_string()),
-                names: targets.map(Option::unwrap_or_default).collect(),
-            }
+            let EndpointSlice { address_type, ports, endpoints } = slice.read().unwrap_or_default();
+            let names = endpoints.into_iter().map(|endpoint| endpoint.target.name.into()).collect();
+            Members { group: (address_type, ports), names }
         })
     }
 
@@ -102,7 +83,7 @@ impl Scope {
         Scope {
             changed,
             slices: chosen.iter().map(parse).collect(),
-            elsewhere: others.iter().map(|slice| Members::of(slice).group.0.clone()).collect(),
+            elsewhere: others.iter().map(|slice| Members::of(slice).group.0.to_string()).collect(),
             revisions,
         }
     }

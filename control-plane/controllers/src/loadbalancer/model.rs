@@ -10,6 +10,7 @@ use skep_object::well_known::EXCLUDE_FROM_LOAD_BALANCERS;
 pub(super) use skep_pools::POOL_MANAGER;
 use skep_pools::Pool;
 use skep_routes::control::POOLS_ONLY;
+use skep_views::endpoints::Endpoint;
 use skep_views::{ConditionStatus, EndpointSlice, View};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -201,12 +202,19 @@ pub(super) fn reported_ports(node: &Object) -> Option<NodePorts> {
     read_ports(&skep_views::Node::of(node).metadata.annotated_tree())
 }
 
+/// The nodes with a ready endpoint in an EndpointSlice. The slice keeps these instead of its view, which is much larger.
+struct ReadyNodes(BTreeSet<String>);
+
+impl ReadyNodes {
+    fn decode(slice: &Object) -> Self {
+        let ready = EndpointSlice::decode(slice).endpoints.into_iter().filter(Endpoint::is_ready);
+        ReadyNodes(ready.filter_map(|endpoint| Some(endpoint.node_name?.to_string())).collect())
+    }
+}
+
 /// The nodes with a ready endpoint in these EndpointSlices.
 pub(super) fn nodes_of_endpoints(slices: impl IntoIterator<Item = Arc<Object>>) -> BTreeSet<String> {
-    let slices: Vec<_> = slices.into_iter().map(|slice| EndpointSlice::of(&slice)).collect();
-    let ready =
-        slices.iter().flat_map(|slice| &slice.endpoints).filter(|endpoint| endpoint.ready != Some(false));
-    ready.filter_map(|endpoint| endpoint.node_name.as_deref().map(str::to_owned)).collect()
+    slices.into_iter().flat_map(|slice| slice.derived(ReadyNodes::decode).0.clone()).collect()
 }
 
 /// What the plan sees of the cluster.

@@ -15,12 +15,12 @@ pub(crate) use servers::report;
 
 use crate::services::Informers;
 use agents::Agents;
-use plan::EndpointSlice;
 use skep_client::Indexer;
 use skep_client::{HttpClient, Informer};
 use skep_object::Object;
 use skep_object::well_known::GATEWAY_MANAGED;
 use skep_object::well_known::SERVICE_NAME;
+use skep_views::EndpointSlice;
 use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -77,7 +77,7 @@ impl EndpointRemoval {
         slices.retain(|slice| plan::follows_pods(&slice.meta().labels));
         slices.extend(self.slices.all_indexed(&COPIES, GATEWAY_MANAGED));
         // A namespace may have thousands of slices, and to decode one takes much longer than to search its text.
-        let is_listing = |slice: &Arc<Object>| slice.contains(&uid) && read(slice).lists(&uid);
+        let is_listing = |slice: &Arc<Object>| slice.contains(&uid) && plan::lists(&read(slice), &uid);
         let listing: Vec<Arc<Object>> = slices.into_iter().filter(is_listing).collect();
         if listing.is_empty() {
             return;

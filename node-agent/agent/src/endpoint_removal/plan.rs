@@ -2,6 +2,8 @@
 
 use serde::Deserialize;
 use skep_object::well_known::SLICE_MANAGED_BY;
+use skep_views::EndpointSlice;
+use skep_views::endpoints::Endpoint;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -20,61 +22,25 @@ pub(super) fn follows_pods(labels: &BTreeMap<Box<str>, Box<str>>) -> bool {
     labels.get(SLICE_MANAGED_BY).is_some_and(|manager| **manager == *OF_SELECTORS)
 }
 
-/// The fields of an EndpointSlice that matter here.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-pub(super) struct EndpointSlice {
-    endpoints: Option<Vec<Endpoint>>,
+/// Whether the removal of an endpoint is still to come. With `publishNotReadyAddresses` it stays ready until its pod is gone.
+fn is_in_use(endpoint: &Endpoint) -> bool {
+    endpoint.is_ready() && !endpoint.conditions.terminating
 }
 
-#[derive(Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct Endpoint {
-    conditions: Option<Conditions>,
-    target_ref: Option<TargetReference>,
+fn endpoints_of<'a>(slice: &'a EndpointSlice, uid: &str) -> impl Iterator<Item = &'a Endpoint> {
+    slice.endpoints.iter().filter(move |endpoint| endpoint.target.uid.as_deref() == Some(uid))
 }
 
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct Conditions {
-    ready: Option<bool>,
-    terminating: Option<bool>,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct TargetReference {
-    uid: Option<String>,
-}
-
-impl Endpoint {
-    /// Whether its removal is still to come. With `publishNotReadyAddresses` an endpoint stays ready until its pod is gone.
-    fn is_in_use(&self) -> bool {
-        let conditions = self.conditions.as_ref();
-        let ready = conditions.and_then(|conditions| conditions.ready).unwrap_or(true);
-        ready && conditions.and_then(|conditions| conditions.terminating) != Some(true)
-    }
-}
-
-impl EndpointSlice {
-    fn endpoints_of(&self, uid: &str) -> impl Iterator<Item = &Endpoint> {
-        let is_own = move |endpoint: &&Endpoint| {
-            endpoint.target_ref.as_ref().is_some_and(|target| target.uid.as_deref() == Some(uid))
-        };
-        self.endpoints.iter().flatten().filter(is_own)
-    }
-
-    /// Whether it has an endpoint of the pod with this uid.
-    pub(super) fn lists(&self, uid: &str) -> bool {
-        self.endpoints_of(uid).next().is_some()
-    }
+/// Whether a slice has an endpoint of the pod with this uid.
+pub(super) fn lists(slice: &EndpointSlice, uid: &str) -> bool {
+    endpoints_of(slice, uid).next().is_some()
 }
 
 /// The revision at which all these slices, given with theirs, have taken a pod out of use; `None` if one has not.
 pub(super) fn removal(slices: &[(u64, EndpointSlice)], uid: &str) -> Option<u64> {
-    let is_in_use = slices.iter().any(|(_, slice)| slice.endpoints_of(uid).any(Endpoint::is_in_use));
+    let is_used = slices.iter().any(|(_, slice)| endpoints_of(slice, uid).any(is_in_use));
     // Without any slice, the Services were deleted.
-    (!is_in_use).then(|| slices.iter().map(|(revision, _)| *revision).max().unwrap_or(0))
+    (!is_used).then(|| slices.iter().map(|(revision, _)| *revision).max().unwrap_or(0))
 }
 
 /// The fields of a Node object that matter here.
@@ -174,9 +140,9 @@ mod tests {
     fn pod_is_in_use_until_no_slice_has_it_as_ready() {
         let (ready, leaving) = (json!({"ready": true}), json!({"ready": false, "terminating": true}));
         let other = slice(9, &[("other", ready.clone())]);
-        assert!(!other.1.lists("p"));
+        assert!(!lists(&other.1, "p"));
         let both = |second: &Value| [slice(5, &[("p", leaving.clone())]), slice(7, &[("p", second.clone())])];
-        assert!(both(&ready)[1].1.lists("p"));
+        assert!(lists(&both(&ready)[1].1, "p"));
         assert_eq!(removal(&both(&ready), "p"), None);
         assert_eq!(removal(&both(&Value::Null), "p"), None, "ready is the default");
         assert_eq!(removal(&both(&leaving), "p"), Some(7));
@@ -201,7 +167,7 @@ mod tests {
     fn slices_without_endpoints_or_references_list_nothing() {
         for endpoints in [json!(null), json!([]), json!([{"addresses": ["10.0.0.1"]}])] {
             let slice: EndpointSlice = serde_json::from_value(json!({"endpoints": endpoints})).unwrap();
-            assert!(!slice.lists("p") && !slice.lists(""), "{slice:?}");
+            assert!(!lists(&slice, "p") && !lists(&slice, ""), "{slice:?}");
         }
     }
 

@@ -5,10 +5,10 @@
 //! node's own address is probed for them.
 
 use crate::routes::PodRanges;
-use serde::Deserialize;
 use skep_client::Change;
 use skep_dataplane::Network;
 use skep_object::Object;
+use skep_views::EndpointSlice;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -29,23 +29,10 @@ impl Owner {
     }
 }
 
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Slice {
-    endpoints: Option<Vec<Endpoint>>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct Endpoint {
-    addresses: Vec<String>,
-    node_name: Option<Box<str>>,
-}
-
 /// The addresses of a slice, with their nodes.
 fn endpoints(slice: &Object) -> impl Iterator<Item = (IpAddr, Box<str>)> {
-    let all = slice.read::<Slice>().unwrap_or_default().endpoints.into_iter().flatten();
-    all.filter_map(|endpoint| Some((endpoint.addresses.first()?.parse().ok()?, endpoint.node_name?)))
+    let all = slice.read::<EndpointSlice>().unwrap_or_default().endpoints.into_iter();
+    all.filter_map(|endpoint| Some((endpoint.ip()?, endpoint.node_name?.into())))
 }
 
 fn ipv4(address: &IpAddr) -> Option<Ipv4Addr> {

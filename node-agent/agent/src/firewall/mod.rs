@@ -19,7 +19,6 @@ use ports::ExternalPorts;
 use skep_base::cidr::IpNet;
 use skep_client::Informer;
 use skep_client::PodCidrs;
-use skep_dataplane::k8s::SERVICE_NAME_LABEL;
 use skep_dataplane::{Forwarding, Ipv4Cidr};
 use skep_firewall::survey::{self, Survey, Surveyed};
 use skep_firewall::{
@@ -28,8 +27,10 @@ use skep_firewall::{
 };
 use skep_network::Network;
 use skep_object::Object;
+use skep_object::well_known::SERVICE_NAME;
 use skep_reports::RoutingReport;
-use std::net::{IpAddr, Ipv4Addr};
+use skep_views::{EndpointSlice, View as _};
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
@@ -159,15 +160,13 @@ fn dns_port(slices: &[Arc<Object>], pods: Ipv4Cidr) -> Option<u16> {
         return Some(DEFAULT_DNS_PORT);
     }
     // Rules for IPv6 are not checked.
-    let slice = slices.iter().map(|slice| slice.value()).find(|slice| slice["addressType"] != "IPv6")?;
+    let slice =
+        slices.iter().map(|slice| EndpointSlice::decode(slice)).find(|slice| slice.address_type != "IPv6")?;
     let pods = subnet(pods.addr.into(), pods.prefix)?;
-    let endpoints = slice["endpoints"].as_array().into_iter().flatten();
-    let addresses = endpoints.flat_map(|one| one["addresses"].as_array().into_iter().flatten());
-    if addresses.filter_map(|ip| ip.as_str()?.parse::<IpAddr>().ok()).any(|ip| pods.contains(&ip)) {
+    if slice.ips().any(|ip| pods.contains(&ip)) {
         return None;
     }
-    let port = slice["ports"].as_array()?.iter().find(|port| port["name"] == "dns")?;
-    port["port"].as_u64()?.try_into().ok()
+    slice.ports.iter().find(|port| port.name == "dns")?.number()
 }
 
 /// The task that checks the host's rules, and sets the path of packets.
@@ -238,7 +237,7 @@ impl Firewall {
     /// Checks the firewall and sets the path.
     async fn apply(&self, surveyed: Surveyed, remembered: &mut Remembered) -> anyhow::Result<Checked> {
         let (traffic, each) = (self.traffic, self.traffic.for_each_cidr(&self.cidrs));
-        let servers = self.slices.labelled("kube-system", SERVICE_NAME_LABEL, "kube-dns");
+        let servers = self.slices.labelled("kube-system", SERVICE_NAME, "kube-dns");
         // None if the servers are pods in any of the CIDRs.
         let dns = each.iter().map(|traffic| dns_port(&servers, traffic.pods)).min().flatten();
         let (uplinks, dataplane) = (self.uplinks.borrow().clone(), self.dataplane.0.clone());

@@ -2,7 +2,8 @@
 
 use skep_client::{Change, Informer};
 use skep_firewall::ServicePorts;
-use skep_object::json;
+use skep_views::service::TargetPort;
+use skep_views::{Service, View as _};
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 use tokio::sync::mpsc::UnboundedReceiver;
@@ -24,7 +25,7 @@ impl ExternalPorts {
             if let Some(old) = old {
                 self.by_uid.remove(&old.meta().uid);
             }
-            let ports = new.map(|new| (new.meta().uid.clone(), external_ports(&new.value(), node)));
+            let ports = new.map(|new| (new.meta().uid.clone(), external_ports(&Service::decode(&new), node)));
             self.by_uid.extend(ports.filter(|(_, ports)| !ports.is_empty()));
         }
         Vec::from_iter(self.by_uid.values().flatten().copied().collect::<BTreeSet<_>>())
@@ -32,24 +33,22 @@ impl ExternalPorts {
 }
 
 /// The node ports of a Service, and its ports at external addresses.
-fn external_ports(service: &serde_json::Value, node: IpAddr) -> Vec<ServicePorts> {
-    let balancers =
-        json::list(service, "/status/loadBalancer/ingress").iter().filter_map(|one| one["ip"].as_str());
-    let external = balancers
-        .chain(json::texts(service, "/spec/externalIPs"))
-        .filter_map(|ip| Some((ip.parse().ok()?, "port")));
-    let ports_at = |(address, field): (IpAddr, &'static str)| {
-        json::list(service, "/spec/ports").iter().filter_map(move |port| {
-            let number = u16::try_from(port[field].as_u64()?).ok()?;
-            let protocol = ["tcp", "udp", "sctp"]
-                .into_iter()
-                .find(|name| json::text(port, "/protocol").eq_ignore_ascii_case(name));
-            let may_keep_port =
-                port["targetPort"].as_u64().map_or(field == "port", |target| target == u64::from(number));
+fn external_ports(service: &Service, node: IpAddr) -> Vec<ServicePorts> {
+    let external = service.ingress.iter().map(|one| &one.ip).chain(&service.spec.external_ips);
+    let external = external.filter_map(|ip| Some((ip.parse().ok()?, false)));
+    let ports_at = |(address, is_node): (IpAddr, bool)| {
+        service.spec.ports.iter().filter_map(move |port| {
+            let number = u16::try_from(if is_node { port.node_port? } else { port.port? }).ok()?;
+            let given = port.protocol.as_deref().unwrap_or_default();
+            let protocol = ["tcp", "udp", "sctp"].into_iter().find(|name| given.eq_ignore_ascii_case(name));
+            let may_keep_port = match port.target_port {
+                Some(TargetPort::Number(target @ 0..)) => target == i64::from(number),
+                _ => !is_node,
+            };
             Some(ServicePorts { address, protocol, ports: (number, number), may_keep_port })
         })
     };
-    external.chain([(node, "nodePort")]).flat_map(ports_at).collect()
+    external.chain([(node, true)]).flat_map(ports_at).collect()
 }
 
 #[cfg(test)]
@@ -63,6 +62,7 @@ mod tests {
         let service = serde_json::json!({
             "spec": {"externalIPs": ["192.0.2.2"], "ports": [{"port": 53, "nodePort": 30053, "protocol": "UDP"}]},
             "status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}, {"hostname": "a"}]}}});
+        let service = Service::from_tree(&service);
         let at = |host: u8, port| ServicePorts {
             address: [192, 0, 2, host].into(),
             protocol: Some("udp"),

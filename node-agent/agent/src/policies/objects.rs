@@ -3,6 +3,8 @@
 use serde_json::Value;
 use skep_object::{LabelSelector, Object};
 use skep_policy::Server;
+use skep_views::service::Port;
+use skep_views::{EndpointSlice, View as _};
 use std::net::IpAddr;
 
 /// The label of the cluster's DNS Service, which its EndpointSlices have, too.
@@ -49,15 +51,11 @@ pub(super) fn dns_servers(slice: &Object, node: &[IpAddr]) -> Option<Vec<Server>
     {
         return None;
     }
-    let tree = slice.value();
-    let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
+    let slice = EndpointSlice::decode(slice);
     // Not the port for metrics.
-    let is_dns = |port: &Value| port["name"].as_str().is_some_and(|name| name.starts_with("dns"));
-    let ports = list(&tree["ports"]).into_iter().filter(is_dns);
-    let ports: Vec<u16> = ports.filter_map(|port| port["port"].as_u64()?.try_into().ok()).collect();
-    let addresses = list(&tree["endpoints"]).into_iter().flat_map(|endpoint| list(&endpoint["addresses"]));
-    let addresses = addresses.filter_map(|address| address.as_str()?.parse().ok());
-    let own = addresses.filter(|address: &IpAddr| node.contains(address));
+    let ports = slice.ports.iter().filter(|port| port.name.starts_with("dns"));
+    let ports: Vec<u16> = ports.filter_map(Port::number).collect();
+    let own = slice.ips().filter(|address| node.contains(address));
     Some(own.flat_map(|address| ports.iter().map(move |port| Server { address, port: *port })).collect())
 }
 

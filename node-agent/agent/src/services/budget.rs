@@ -2,27 +2,16 @@
 //! small objects with many ports could fill the agent's memory. Pure: no clock or I/O.
 
 use super::Key;
-use serde::Deserialize;
-use serde::de::IgnoredAny;
 use skep_abi::limits;
+use skep_views::EndpointSlice;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The lists of so many ports take less memory than the objects, and are not counted.
 pub(super) const FREE_PORTS: usize = 4;
 
-/// The lengths of an EndpointSlice's lists.
-#[derive(Deserialize)]
-pub(super) struct Lengths {
-    ports: Option<Vec<IgnoredAny>>,
-    endpoints: Option<Vec<IgnoredAny>>,
-}
-
-impl Lengths {
-    /// The endpoints that the slice costs, if its Service has this number of ports.
-    pub(super) fn cost(&self, ports: usize) -> usize {
-        let length = |list: &Option<Vec<IgnoredAny>>| list.as_ref().map_or(0, Vec::len);
-        length(&self.ports).min(ports).saturating_sub(FREE_PORTS) * length(&self.endpoints)
-    }
+/// The endpoints that a slice costs, if its Service has this number of ports.
+pub(super) fn slice_cost(slice: &EndpointSlice, ports: usize) -> usize {
+    slice.ports.len().min(ports).saturating_sub(FREE_PORTS) * slice.endpoints.len()
 }
 
 #[derive(Default)]
@@ -94,8 +83,8 @@ mod tests {
     #[test]
     fn only_many_ports_cost_anything() {
         let slice = json!({"ports": vec![json!({"port": 1}); 104], "endpoints": vec![json!({}); 1000]});
-        let slice: Lengths = serde_json::from_value(slice).unwrap();
-        assert_eq!([4, 5, 5000].map(|ports| slice.cost(ports)), [0, 1000, 100_000]);
+        let slice: EndpointSlice = serde_json::from_value(slice).unwrap();
+        assert_eq!([4, 5, 5000].map(|ports| slice_cost(&slice, ports)), [0, 1000, 100_000]);
     }
 
     #[test]

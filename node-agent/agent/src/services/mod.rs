@@ -13,18 +13,19 @@ use crate::capacity::NodeEvents;
 use crate::dataplane::DataplaneHandle;
 use crate::health_checks::HealthChecks;
 use crate::status::{AgentStatus, CompletedSync, Subject};
-use budget::{Budget, FREE_PORTS, Lengths};
+use budget::{Budget, FREE_PORTS, slice_cost};
 use dns_port::DnsPort;
 use host_ports::PodPorts;
 use jiff::Timestamp;
 use reserved::Machines;
 use skep_client::compact::{Kind, Mirror};
 use skep_client::{Change, Collection, HttpClient, Informer};
-use skep_dataplane::k8s::{self, EndpointSlice, NodeTopology, SERVICE_NAME_LABEL, Service};
+use skep_dataplane::k8s::{self, NodeTopology};
 use skep_dataplane::{ServiceSpec, ServiceView};
 use skep_object::Object;
-use skep_object::well_known::ZONE;
+use skep_object::well_known::{SERVICE_NAME, ZONE};
 use skep_pods::pod::env;
+use skep_views::{EndpointSlice, ServiceObject, SliceObject, View as _};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -88,26 +89,25 @@ impl Informers {
     }
 
     /// A Service and its slices.
-    fn objects(&self, (namespace, name): &Key) -> Option<(Service, Vec<Arc<Object>>)> {
-        let service = self.services.get(namespace, name)?.decode().ok()?;
-        Some((service, self.slices.labelled(namespace, SERVICE_NAME_LABEL, name)))
+    fn objects(&self, (namespace, name): &Key) -> Option<(ServiceObject, Vec<Arc<Object>>)> {
+        let service = ServiceObject::read(&self.services.get(namespace, name)?).ok()?;
+        Some((service, self.slices.labelled(namespace, SERVICE_NAME, name)))
     }
 }
 
 /// The dataplane's configuration of a Service; `None` if there is nothing to configure.
-fn spec(service: &Service, slices: &[Arc<Object>], node: NodeTopology<'_>) -> Option<ServiceSpec> {
-    let slices: Vec<EndpointSlice> = slices.iter().filter_map(|slice| slice.decode().ok()).collect();
+fn spec(service: &ServiceObject, slices: &[Arc<Object>], node: NodeTopology<'_>) -> Option<ServiceSpec> {
+    let slices: Vec<SliceObject> = slices.iter().filter_map(|slice| SliceObject::read(slice).ok()).collect();
     k8s::service_spec(service, &slices, node).or_else(|| k8s::headless_spec(service, &slices, node))
 }
 
 /// When a Service was created, and what it costs of the [`Budget`].
-fn cost(service: &Service, slices: &[Arc<Object>], node: NodeTopology<'_>) -> (u64, usize) {
-    let ports = service.ports().count();
+fn cost(service: &ServiceObject, slices: &[Arc<Object>], node: NodeTopology<'_>) -> (u64, usize) {
+    let ports = service.spec.ports.len();
     let Some(bare) = (ports > FREE_PORTS).then(|| spec(service, &[], node)).flatten() else { return (0, 0) };
-    let lengths = slices.iter().filter_map(|slice| slice.decode::<Lengths>().ok());
     // Headless Services take nothing from the others.
     let created = if bare.cluster_ips.is_empty() { u64::MAX } else { bare.created };
-    (created, lengths.map(|slice| slice.cost(ports)).sum())
+    (created, slices.iter().map(|slice| slice_cost(&EndpointSlice::decode(slice), ports)).sum())
 }
 
 /// Namespace and name of a Service.
@@ -134,7 +134,7 @@ impl Specs {
     fn slice_changed(&mut self, change: &Change) {
         let service = |slice: &Arc<Object>| {
             let meta = slice.meta();
-            Some((meta.namespace.clone(), meta.labels.get(SERVICE_NAME_LABEL)?.clone()))
+            Some((meta.namespace.clone(), meta.labels.get(SERVICE_NAME)?.clone()))
         };
         self.stale.extend([&change.old, &change.new].into_iter().flatten().filter_map(service));
     }
@@ -181,7 +181,7 @@ impl Specs {
     fn dns_addresses(&self, slices: &Informer) -> BTreeSet<SocketAddr> {
         let (namespace, name) = (dns_port::NAMESPACE, dns_port::NAME);
         let service = self.known.get(&(namespace.into(), name.into())).map(|service| &**service);
-        dns_port::addresses(service, &slices.labelled(namespace, SERVICE_NAME_LABEL, name))
+        dns_port::addresses(service, &slices.labelled(namespace, SERVICE_NAME, name))
     }
 
     /// Withholds the reserved ports of machines from Services with `externalIPs`; returns whether any result differs.
@@ -354,15 +354,12 @@ async fn sync(
 pub(crate) fn environment(services: &Informer, namespace: Option<&str>) -> Vec<env::ServiceView> {
     let near = namespace.map(|namespace| services.namespace(namespace)).unwrap_or_default();
     let near = near.into_iter().chain(services.get("default", "kubernetes"));
-    near.filter_map(|service| service.decode().ok()).filter_map(service_view).collect()
+    near.filter_map(|service| service_view(&ServiceObject::read(&service).ok()?)).collect()
 }
 
-fn service_view(service: Service) -> Option<env::ServiceView> {
-    let ip = service.addresses().first()?.to_string();
-    let ports = service.ports().filter_map(|p| {
-        let protocol = p.protocol.clone().unwrap_or_else(|| "TCP".into());
-        Some((p.name.clone().unwrap_or_default(), protocol, p.port?))
-    });
-    let ports = ports.collect();
-    Some(env::ServiceView { namespace: service.metadata.namespace, name: service.metadata.name, ip, ports })
+fn service_view(service: &ServiceObject) -> Option<env::ServiceView> {
+    let (meta, ip) = (service.meta(), k8s::cluster_ips(service).first()?.to_string());
+    let ports = service.spec.ports.iter();
+    let ports = ports.filter_map(|p| Some((p.name.to_string(), p.protocol().to_owned(), p.port?))).collect();
+    Some(env::ServiceView { namespace: meta.namespace.to_string(), name: meta.name.to_string(), ip, ports })
 }

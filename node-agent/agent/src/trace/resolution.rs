@@ -9,6 +9,7 @@ use skep_pods::pod::dns::{Resolver, resolver_of};
 use skep_pods::pod::sandbox::Node;
 use skep_pods::workers::host_files;
 use skep_reports::TraceStep;
+use skep_views::{Service, View as _};
 use std::net::{IpAddr, SocketAddr};
 
 const STAGE: &str = "name";
@@ -65,10 +66,9 @@ impl Tracer {
         let mut servers = self.flags.cluster_dns.clone();
         if servers.is_empty() {
             // Beside a kubelet, which has these addresses in its configuration.
-            let service =
-                self.informers.services.get("kube-system", "kube-dns").map(|service| service.value());
-            let ips = service.as_ref().and_then(|service| service["spec"]["clusterIPs"].as_array());
-            servers.extend(ips.into_iter().flatten().filter_map(|ip| ip.as_str().map(str::to_owned)));
+            let service = self.informers.services.get("kube-system", "kube-dns");
+            let ips = service.map(|service| Service::decode(&service).spec.cluster_ips).unwrap_or_default();
+            servers.extend(ips.iter().map(ToString::to_string));
         }
         let node = Node {
             cluster_dns: servers,

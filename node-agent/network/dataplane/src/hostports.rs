@@ -8,7 +8,6 @@ use std::net::IpAddr;
 
 use serde::Deserialize;
 
-use crate::k8s::Metadata;
 use crate::model::{HostPort, Protocol};
 
 /// The fields of a Pod (core/v1) that are used here.
@@ -18,6 +17,13 @@ pub struct Pod {
     metadata: Metadata,
     spec: PodFields,
     status: PodStatus,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+struct Metadata {
+    namespace: String,
+    name: String,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]

@@ -25,6 +25,7 @@ mod expiry;
 mod handover;
 pub mod hostports;
 mod ingress_programs;
+#[cfg(feature = "services")]
 pub mod k8s;
 mod kernel_config;
 mod layouts;

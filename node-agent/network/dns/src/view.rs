@@ -242,7 +242,7 @@ fn service(change: &Change) -> Option<Update> {
 
 fn slice(change: &Change) -> Option<Update> {
     let meta = change.latest()?.meta();
-    let new = change.new.as_ref().and_then(|new| read(objects::slice(new.body()), &meta.name));
+    let new = change.new.as_ref().and_then(|new| read(objects::slice(new), &meta.name));
     Some(Update::Slice((meta.namespace.clone(), meta.name.clone()), new))
 }
 

@@ -13,6 +13,8 @@ use skep_object::conditions::Condition;
 use skep_object::json::text;
 use skep_object::well_known::SERVICE_NAME;
 use skep_object::{GroupVersion, Object};
+use skep_views::endpoints::Endpoint;
+use skep_views::{EndpointSlice, Service, View as _};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,34 +23,30 @@ const MANAGER: &str = "kube-apiserver";
 /// Maximum time between two checks of an aggregated server.
 const INTERVAL: Duration = Duration::from_secs(30);
 
-fn list<'a>(tree: &'a Value, pointer: &str) -> impl Iterator<Item = &'a Value> {
-    tree.pointer(pointer).and_then(Value::as_array).into_iter().flatten()
-}
-
 fn condition(status: &'static str, reason: &'static str, message: impl Into<String>) -> Condition {
     Condition { kind: "Available", status, reason, message: message.into() }
 }
 
 /// What the Service of an aggregated server and its EndpointSlices lack; none if requests can reach the server.
-fn obstacle(backend: &Backend, service: Option<&Value>, slices: &[Value]) -> Option<Condition> {
+fn obstacle(backend: &Backend, service: Option<&Service>, slices: &[EndpointSlice]) -> Option<Condition> {
     let unavailable = |reason, message: String| Some(condition("False", reason, message));
     let name = format!("service/{} in {:?}", backend.name, backend.namespace);
     let Some(service) = service else {
         return unavailable("ServiceNotFound", format!("{name} is not present"));
     };
-    if service.pointer("/spec/type").is_some_and(|kind| kind != "ClusterIP") {
+    if !matches!(&*service.spec.kind, "" | "ClusterIP") {
         return None;
     }
-    let Some(port) = list(service, "/spec/ports").find(|port| port["port"] == backend.port) else {
+    let Some(port) = service.spec.ports.iter().find(|port| port.number() == Some(backend.port)) else {
         return unavailable("ServicePortError", format!("{name} is not listening on port {}", backend.port));
     };
     if slices.is_empty() {
         return unavailable("EndpointsNotFound", format!("cannot find endpointslices for {name}"));
     }
-    let port = text(port, "name");
-    let ready = |slice: &Value| {
-        list(slice, "/endpoints").any(|endpoint| endpoint.pointer("/conditions/ready") != Some(&json!(false)))
-            && list(slice, "/ports").any(|found| text(found, "name") == port && found["port"].is_i64())
+    let port = port.name.as_str();
+    let ready = |slice: &EndpointSlice| {
+        slice.endpoints.iter().any(Endpoint::is_ready)
+            && slice.ports.iter().any(|found| found.name == port && found.port.is_some())
     };
     if !slices.iter().any(ready) {
         let why = format!("endpointslices for {name} have no addresses with port name {port:?}");
@@ -58,10 +56,10 @@ fn obstacle(backend: &Backend, service: Option<&Value>, slices: &[Value]) -> Opt
 }
 
 /// The address of a Service in messages: its ClusterIP or external name, and the port.
-fn address(backend: &Backend, service: &Value) -> String {
-    let field = |key: &str| service.get("spec").map(|spec| text(spec, key)).unwrap_or_default();
-    let host = match (field("type"), field("clusterIP")) {
-        ("ExternalName", _) => field("externalName").to_owned(),
+fn address(backend: &Backend, service: &Service) -> String {
+    let spec = &service.spec;
+    let host = match (&*spec.kind, &*spec.cluster_ip) {
+        ("ExternalName", _) => spec.external_name.to_string(),
         (_, "" | "None") => backend.host(),
         (_, ip) if ip.contains(':') => format!("[{ip}]"),
         (_, ip) => ip.to_owned(),
@@ -180,16 +178,17 @@ impl Checker {
         let tree = object.value();
         let spec = tree.get("spec").unwrap_or(&Value::Null);
         let Some(backend) = Backend::read(spec) else { return Ok(false) };
-        let service = self.services.get(&backend.namespace, &backend.name).map(|service| service.value());
+        let service =
+            self.services.get(&backend.namespace, &backend.name).map(|service| Service::decode(&service));
         let slices = self.slices.labelled(&backend.namespace, SERVICE_NAME, &backend.name);
-        let slices: Vec<Value> = slices.iter().map(|slice| slice.value()).collect();
+        let slices: Vec<EndpointSlice> = slices.iter().map(|slice| EndpointSlice::decode(slice)).collect();
         let mut failure = None;
         let new = match obstacle(&backend, service.as_ref(), &slices) {
             Some(found) => found,
             None => {
                 let version =
                     GroupVersion::new(text(spec, "group").to_owned(), text(spec, "version").to_owned());
-                let address = address(&backend, service.as_ref().unwrap_or(&Value::Null));
+                let address = address(&backend, &service.unwrap_or_default());
                 let path = format!("/{}", v3_path(&version));
                 match self.aggregator.check(&backend, &path, &address).await {
                     Ok(()) => condition("True", "Passed", "all checks passed"),
@@ -262,8 +261,12 @@ mod tests {
         let mut slice = json!({
             "ports": [{"name": "api", "port": 8443}], "endpoints": [{"conditions": {"ready": false}}],
         });
+        let obstacle_of = |service: Option<&Value>, slices: &[Value]| {
+            let slices: Vec<_> = slices.iter().map(EndpointSlice::from_tree).collect();
+            obstacle(&backend, service.map(Service::from_tree).as_ref(), &slices)
+        };
         let reason_and_message = |service: Option<&Value>, slices: &[Value]| {
-            let condition = obstacle(&backend, service, slices).unwrap();
+            let condition = obstacle_of(service, slices).unwrap();
             assert_eq!(condition.status, "False");
             format!("{}: {}", condition.reason, condition.message)
         };
@@ -282,9 +285,9 @@ mod tests {
             "MissingEndpoints: endpointslices for service/s in \"n\" have no addresses with port name \"api\""
         );
         slice["endpoints"][0]["conditions"]["ready"] = true.into();
-        assert_eq!(obstacle(&backend, Some(&service), &[slice]), None);
+        assert_eq!(obstacle_of(Some(&service), &[slice]), None);
         let external = json!({"spec": {"type": "ExternalName", "externalName": "api.example.com"}});
-        assert_eq!(obstacle(&backend, Some(&external), &[]), None);
+        assert_eq!(obstacle_of(Some(&external), &[]), None);
     }
 
     #[test]
@@ -296,7 +299,7 @@ mod tests {
             (json!({"clusterIP": "None"}), "s.n.svc:443"),
             (json!({"type": "ExternalName", "externalName": "api.example.com"}), "api.example.com:443"),
         ] {
-            assert_eq!(address(&backend, &json!({"spec": spec})), want);
+            assert_eq!(address(&backend, &Service::from_tree(&json!({"spec": spec}))), want);
         }
     }
 

@@ -9,6 +9,7 @@ use skep_client::Client;
 use skep_object::{GroupResource, Object, Status, well_known};
 use skep_registry::cache::Caches;
 use skep_store::{Compare, MemberId, Op, Term, Txn};
+use skep_views::{EndpointSlice, View as _};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -128,9 +129,9 @@ fn is_listed(caches: &Caches, address: SocketAddr) -> bool {
     let (ip, port) = (address.ip().to_string(), address.port());
     let slices = GroupResource::new("discovery.k8s.io", "endpointslices");
     caches.peek_all(&slices, Some("default")).iter().filter(of_service).any(|slice| {
-        let slice = slice.value();
-        let mut endpoints = slice["endpoints"].as_array().into_iter().flatten();
-        slice["ports"][0]["port"] == port && endpoints.any(|endpoint| endpoint["addresses"][0] == ip)
+        let EndpointSlice { ports, endpoints, .. } = EndpointSlice::decode(slice);
+        ports.first().is_some_and(|first| first.number() == Some(port))
+            && endpoints.iter().any(|endpoint| endpoint.addresses.first().is_some_and(|first| *first == *ip))
     })
 }
 

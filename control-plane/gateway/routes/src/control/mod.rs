@@ -20,6 +20,8 @@ use skep_client::Collection;
 use skep_object::Object;
 use skep_object::well_known::{GATEWAY_MANAGED as MANAGED, SERVICE_NAME};
 use skep_views::collections::{CONFIG_MAPS, DAEMON_SETS, ENDPOINT_SLICES, SERVICE_ACCOUNTS, SERVICES};
+use skep_views::endpoints::Endpoint;
+use skep_views::{EndpointSlice, View};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -115,8 +117,8 @@ fn addresses(cluster: &dyn Cluster, service: &Name) -> Vec<(&'static str, String
 }
 
 fn has_ready_pod(cluster: &dyn Cluster) -> bool {
-    let is_ready = |endpoint: &Value| endpoint["conditions"]["ready"] != false;
-    slices(cluster, &pods()).iter().any(|slice| slice.value().items("endpoints").iter().any(is_ready))
+    let slices = slices(cluster, &pods());
+    slices.iter().any(|slice| EndpointSlice::decode(slice).endpoints.iter().any(Endpoint::is_ready))
 }
 
 /// The name of the DaemonSet and of what belongs to it.

@@ -3,10 +3,12 @@
 use crate::pods::{Pod, Pods};
 use crate::trace::namespace;
 use anyhow::{Result, bail};
-use serde_json::Value;
 use skep_client::{Collection, ListOptions, Target};
+use skep_object::Object;
 use skep_object::well_known::SERVICE_NAME;
 use skep_reports::{FlowEvent, Peer};
+use skep_views::service::Port;
+use skep_views::{EndpointSlice, Text, View as _};
 use std::collections::HashSet;
 use std::str::FromStr;
 
@@ -140,14 +142,13 @@ impl Filter {
     }
 
     /// Remembers the backends in one of these.
-    pub(super) fn add_slice(&mut self, slice: &Value) {
-        let list = |field: &str| slice[field].as_array().into_iter().flatten();
-        let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-        for endpoint in list("endpoints") {
-            let (address, pod) = (text(&endpoint["addresses"][0]), text(&endpoint["targetRef"]["name"]));
-            let server =
-                Peer { address, namespace: text(&slice["metadata"]["namespace"]), pod, ..Peer::default() };
-            for port in list("ports").filter_map(|port| port["port"].as_u64()?.try_into().ok()) {
+    pub(super) fn add_slice(&mut self, slice: &Object) {
+        let EndpointSlice { endpoints, ports, .. } = EndpointSlice::decode(slice);
+        for endpoint in endpoints {
+            let address = endpoint.addresses.first().map(Text::to_string).unwrap_or_default();
+            let (namespace, pod) = (slice.meta().namespace.to_string(), endpoint.target.name.to_string());
+            let server = Peer { address, namespace, pod, ..Peer::default() };
+            for port in ports.iter().filter_map(Port::number) {
                 self.add_backend(&server, port);
             }
         }
@@ -277,8 +278,9 @@ mod tests {
         assert!(!by_event.admits(&at("dropped", 80)));
         by_event.learn(&FlowEvent { server_port: 80, ..event("failed") });
         by_event.learn(&at("failed", 81));
-        by_slice.add_slice(&serde_json::json!({"metadata": {"namespace": "shop"}, "ports": [{"port": 80}],
-            "endpoints": [{"addresses": ["10.0.0.1"], "targetRef": {"name": "api-1"}}]}));
+        let slice = serde_json::json!({"metadata": {"namespace": "shop"}, "ports": [{"port": 80}],
+            "endpoints": [{"addresses": ["10.0.0.1"], "targetRef": {"name": "api-1"}}]});
+        by_slice.add_slice(&Object::from_wire(slice).unwrap());
         for filter in [by_event, by_slice] {
             let events = [at("dropped", 80), at("dropped", 81), at("opened", 80)];
             assert_eq!(events.map(|event| filter.admits(&event)), [true, false, false]);

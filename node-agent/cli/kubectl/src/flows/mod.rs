@@ -121,7 +121,7 @@ pub(crate) async fn run(config: &Config, client: &HttpClient, options: &Options)
 /// Tells the filter the present backends of its Services.
 async fn read_backends(client: &HttpClient, filter: &mut Filter) -> Result<(), skep_object::Status> {
     for (slices, options) in filter.slices() {
-        client.list(&slices, &options).await?.items.iter().for_each(|slice| filter.add_slice(&slice.value()));
+        client.list(&slices, &options).await?.items.iter().for_each(|slice| filter.add_slice(slice));
     }
     Ok(())
 }

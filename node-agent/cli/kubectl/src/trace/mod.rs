@@ -269,13 +269,14 @@ impl Tracer<'_> {
             answer.push(service::missing(namespace, name));
             return Ok(None);
         };
-        if let Some(host) = service["spec"]["externalName"].as_str().filter(|host| !host.is_empty()) {
+        let host = service::spec(&service).external_name.to_string();
+        if !host.is_empty() {
             let Port::Number(port) = port else { bail!("Service {name} has no ports: use the port number") };
             answer.push(TraceStep::pass(
                 "service",
                 format!("Service {namespace}/{name} is an alias of {host}"),
             ));
-            return Ok(Some(Destination { host: host.to_owned(), port: *port, pod: None, service: None }));
+            return Ok(Some(Destination { host, port: *port, pod: None, service: None }));
         }
         let port = match service::find_port(&service, port, self.protocol) {
             Ok(port) => port,

@@ -4,6 +4,8 @@ use super::arguments::Port;
 use super::pod::PodView;
 use serde_json::Value;
 use skep_reports::{TraceService, TraceStep};
+use skep_views::service::{ServiceSpec, TargetPort};
+use skep_views::{EndpointSlice, Service, View as _};
 use std::net::IpAddr;
 
 const STAGE: &str = "service";
@@ -28,7 +30,7 @@ pub(super) struct ServicePort {
     is_direct: bool,
     /// Its `targetPort`, if that is a name.
     target_name: Option<String>,
-    node_port: Option<u64>,
+    node_port: Option<i32>,
 }
 
 /// A Service port with its endpoints.
@@ -42,30 +44,29 @@ pub(super) struct ServiceView {
 
 impl ServicePort {
     pub(super) fn all(service: &Value) -> Vec<Self> {
-        let ports = service["spec"]["ports"].as_array().into_iter().flatten();
-        let port = |port: &Value| {
+        let port = |port: &skep_views::service::Port| {
             Some(Self {
-                number: port["port"].as_u64()?.try_into().ok()?,
-                name: port["name"].as_str().unwrap_or_default().to_owned(),
-                protocol: protocol_of(port).to_owned(),
+                number: port.number()?,
+                name: port.name.to_string(),
+                protocol: port.protocol().to_owned(),
                 is_direct: false,
-                target_name: port["targetPort"].as_str().map(str::to_owned),
-                node_port: port["nodePort"].as_u64(),
+                target_name: match &port.target_port {
+                    Some(TargetPort::Name(name)) => Some(name.to_string()),
+                    _ => None,
+                },
+                node_port: port.node_port,
             })
         };
-        ports.filter_map(port).collect()
+        spec(service).ports.iter().filter_map(port).collect()
     }
 
     /// The numbers that the port has at the endpoints of an EndpointSlice.
-    fn targets(&self, slice: &Value) -> Vec<u16> {
+    fn targets(&self, slice: &EndpointSlice) -> Vec<u16> {
         if self.is_direct {
             return vec![self.number];
         }
-        let ports = slice["ports"].as_array().into_iter().flatten();
-        let same = ports.filter(|one| {
-            one["name"].as_str().unwrap_or_default() == self.name && protocol_of(one) == self.protocol
-        });
-        same.filter_map(|one| one["port"].as_u64()?.try_into().ok()).collect()
+        let same = slice.ports.iter().filter(|one| one.name == *self.name && one.protocol() == self.protocol);
+        same.filter_map(|one| one.number()).collect()
     }
 
     fn described(&self) -> String {
@@ -77,6 +78,11 @@ impl ServicePort {
         let Some(name) = &self.target_name else { return true };
         pod.ports.iter().any(|port| port["name"] == *name && protocol_of(port) == self.protocol)
     }
+}
+
+/// The spec of a Service.
+pub(super) fn spec(service: &Value) -> ServiceSpec {
+    Service::from_tree(service).spec
 }
 
 fn protocol_of(port: &Value) -> &str {
@@ -140,13 +146,12 @@ pub(super) fn find_port(service: &Value, port: &Port, protocol: &str) -> Result<
 
 /// Whether the name of a Service resolves to its endpoints.
 fn is_headless(service: &Value) -> bool {
-    service["spec"]["clusterIP"] == "None"
+    spec(service).cluster_ip == "None"
 }
 
 /// Whether a client with these addresses connects to a Service over IPv6. Without addresses, it can use all IP versions.
 pub(super) fn uses_ipv6(service: &Value, client: &[IpAddr]) -> bool {
-    let families = service["spec"]["ipFamilies"].as_array().into_iter().flatten();
-    let versions: Vec<bool> = families.map(|family| family == "IPv6").collect();
+    let versions: Vec<bool> = spec(service).ip_families.iter().map(|family| family == "IPv6").collect();
     let is_usable = |is_ipv6: bool| client.is_empty() || client.iter().any(|ip| ip.is_ipv6() == is_ipv6);
     let usable = versions.iter().copied().find(|&is_ipv6| is_usable(is_ipv6));
     usable.or(versions.first().copied()).unwrap_or_default()
@@ -154,16 +159,14 @@ pub(super) fn uses_ipv6(service: &Value, client: &[IpAddr]) -> bool {
 
 /// The virtual address of a Service; `None` for headless ones.
 pub(super) fn cluster_ip(service: &Value, is_ipv6: bool) -> Option<IpAddr> {
-    let ips = service["spec"]["clusterIPs"].as_array().into_iter().flatten();
-    let mut ips = ips.filter_map(|ip| ip.as_str()?.parse::<IpAddr>().ok());
+    let mut ips = spec(service).cluster_ips.into_iter().filter_map(|ip| ip.parse::<IpAddr>().ok());
     ips.find(|ip| ip.is_ipv6() == is_ipv6)
 }
 
 /// The label selector of a Service; `None` if others manage its endpoints.
 pub(super) fn selector(service: &Value) -> Option<String> {
-    let labels = service["spec"]["selector"].as_object().filter(|labels| !labels.is_empty())?;
-    let labels =
-        labels.iter().map(|(label, value)| format!("{label}={}", value.as_str().unwrap_or_default()));
+    let labels = spec(service).selector.filter(|labels| !labels.is_empty())?;
+    let labels = labels.iter().map(|(label, value)| format!("{label}={value}"));
     Some(labels.collect::<Vec<_>>().join(","))
 }
 
@@ -186,14 +189,11 @@ pub(super) fn missing(namespace: &str, name: &str) -> TraceStep {
 /// is ready.
 pub(super) fn endpoints(slices: &[Value], port: &ServicePort, is_ipv6: bool) -> Vec<Endpoint> {
     let mut all = Vec::new();
-    for slice in slices {
-        let numbers = port.targets(slice);
-        for endpoint in slice["endpoints"].as_array().into_iter().flatten() {
-            let address = endpoint["addresses"][0].as_str().and_then(|ip| ip.parse::<IpAddr>().ok());
-            let Some(address) = address.filter(|ip| ip.is_ipv6() == is_ipv6) else { continue };
-            let conditions = &endpoint["conditions"];
-            let is_ready = conditions["ready"] != false;
-            let still_serves = conditions["serving"] == true && conditions["terminating"] == true;
+    for slice in slices.iter().map(EndpointSlice::from_tree) {
+        let numbers = port.targets(&slice);
+        for endpoint in &slice.endpoints {
+            let Some(address) = endpoint.ip().filter(|ip| ip.is_ipv6() == is_ipv6) else { continue };
+            let (is_ready, still_serves) = (endpoint.is_ready(), endpoint.still_serves());
             all.extend(numbers.iter().map(|&port| Endpoint { address, port, is_ready, still_serves }));
         }
     }

@@ -2,30 +2,38 @@
 
 use super::*;
 use serde_json::{Value, json};
+use skep_views::{Decoded, View};
 
 const AT: NodeTopology<'_> = NodeTopology { name: "n1", zone: "z1" };
 
-fn service(spec: Value) -> Service {
+fn service(spec: Value) -> ServiceObject {
     serde_json::from_value(json!({"metadata": {"namespace": "ns", "name": "web"}, "spec": spec})).unwrap()
 }
 
-fn slice(ports: Value, endpoints: Value) -> EndpointSlice {
+fn slice(ports: Value, endpoints: Value) -> SliceObject {
     serde_json::from_value(json!({
-        "metadata": {"namespace": "ns", "name": "web-a", "labels": {SERVICE_NAME_LABEL: "web"}},
+        "metadata": {"namespace": "ns", "name": "web-a", "labels": {"kubernetes.io/service-name": "web"}},
         "addressType": "IPv4", "ports": ports, "endpoints": endpoints,
     }))
     .unwrap()
 }
 
-fn with_ports(ports: Value) -> Service {
+/// The same object with another field of its metadata.
+fn with_metadata<V: View>(object: &Decoded<V>, field: &str, value: Value) -> Decoded<V> {
+    let mut tree = object.object.value();
+    tree["metadata"][field] = value;
+    serde_json::from_value(tree).unwrap()
+}
+
+fn with_ports(ports: Value) -> ServiceObject {
     service(json!({"clusterIPs": ["10.96.0.5"], "ports": ports}))
 }
 
-fn spec_of(service: &Service, slices: &[EndpointSlice]) -> ServiceSpec {
+fn spec_of(service: &ServiceObject, slices: &[SliceObject]) -> ServiceSpec {
     service_spec(service, slices, AT).unwrap()
 }
 
-fn first(service: &Service, slices: &[EndpointSlice]) -> Vec<Endpoint> {
+fn first(service: &ServiceObject, slices: &[SliceObject]) -> Vec<Endpoint> {
     spec_of(service, slices).ports[0].endpoints.clone()
 }
 
@@ -110,7 +118,7 @@ fn fqdn_slices_are_ignored() {
     let svc = with_ports(json!([{"port": 80}]));
     let mut s = slice(json!([{"port": 1}]), json!([{"addresses": ["10.244.0.1"]}]));
     assert_eq!(first(&svc, &[s.clone()]).len(), 1);
-    s.address_type = Some("FQDN".into());
+    s.address_type = "FQDN".into();
     assert!(first(&svc, &[s]).is_empty());
 }
 
@@ -118,8 +126,7 @@ fn fqdn_slices_are_ignored() {
 fn headless_slices_are_ignored() {
     let svc = with_ports(json!([{"port": 80}]));
     let of = |last: u8| slice(json!([{"port": 80}]), json!([{"addresses": [format!("10.244.0.{last}")]}]));
-    let mut labelled = of(2);
-    labelled.metadata.labels.as_mut().unwrap().insert(HEADLESS_LABEL.into(), String::new());
+    let labelled = with_metadata(&of(2), "labels", json!({HEADLESS_LABEL: ""}));
     assert_eq!(first(&svc, &[of(1), labelled]), first(&svc, &[of(1)]));
 }
 
@@ -134,19 +141,19 @@ fn headless_and_external_name_services_have_no_spec() {
         assert!(service_spec(&service(spec.clone()), &[], AT).is_none(), "{spec}");
     }
     let single = service(json!({"clusterIP": "10.96.0.5"}));
-    assert_eq!(spec_of(&single, &[]).cluster_ips, single.addresses());
+    assert_eq!(spec_of(&single, &[]).cluster_ips, cluster_ips(&single));
 }
 
 #[test]
 fn headless_services_list_their_endpoints_without_a_front_end() {
-    let mut slice = slice(json!([{"port": 5432}]), json!([{"addresses": ["10.244.0.5"]}]));
-    slice.metadata.labels.as_mut().unwrap().insert(HEADLESS_LABEL.into(), String::new());
-    let mut headless =
+    let slice = slice(json!([{"port": 5432}]), json!([{"addresses": ["10.244.0.5"]}]));
+    let slice = with_metadata(&slice, "labels", json!({HEADLESS_LABEL: ""}));
+    let headless =
         service(json!({"clusterIP": "None", "externalIPs": ["192.0.2.9"], "ports": [{"port": 80}]}));
     let spec = headless_spec(&headless, &[slice], AT).unwrap();
     assert_eq!((spec.ports[0].endpoints[0].port, spec.keeps_unreachable), (5432, false));
     assert_eq!(crate::rows::sets(&[spec].into_iter().collect()).0, []);
-    headless.metadata.annotations = Some([("skep.dev/unreachable-nodes".into(), "keep".into())].into());
+    let headless = with_metadata(&headless, "annotations", json!({"skep.dev/unreachable-nodes": "keep"}));
     assert!(headless_spec(&headless, &[], AT).unwrap().keeps_unreachable);
     assert_eq!(headless_spec(&with_ports(json!([{"port": 80}])), &[], AT), None);
 }
@@ -170,7 +177,7 @@ fn affinity_timeout_has_the_api_default() {
 
 #[test]
 fn external_addresses_are_converted() {
-    let whole = |status: Value| -> Service {
+    let whole = |status: Value| -> ServiceObject {
         serde_json::from_value(json!({
             "metadata": {"namespace": "ns", "name": "web"},
             "spec": {"type": "LoadBalancer", "clusterIPs": ["10.96.0.5"], "externalTrafficPolicy": "Local",
@@ -240,8 +247,7 @@ fn external_policy_needs_an_external_address() {
 
 #[test]
 fn services_of_another_proxy_are_ignored() {
-    let mut svc = with_ports(json!([{"port": 80}]));
-    svc.metadata.labels = Some([(OTHER_PROXY_LABEL.to_owned(), "mine".to_owned())].into());
+    let svc = with_metadata(&with_ports(json!([{"port": 80}])), "labels", json!({OTHER_PROXY_LABEL: "mine"}));
     assert!(service_spec(&svc, &[], AT).is_none());
 }
 
@@ -262,7 +268,7 @@ fn topology_hints_match_node_and_zone() {
 #[test]
 fn annotation_enables_consistent_hashing() {
     let with = |value: &str| -> bool {
-        let service: Service = serde_json::from_value(json!({
+        let service: ServiceObject = serde_json::from_value(json!({
             "metadata": {"namespace": "ns", "name": "web", "annotations": {SELECTION_ANNOTATION: value}},
             "spec": {"clusterIPs": ["10.96.0.5"], "ports": [{"port": 80}]},
         }))
@@ -277,8 +283,7 @@ fn annotation_enables_consistent_hashing() {
 #[test]
 fn older_services_have_smaller_times() {
     let created = |time: Value| {
-        let mut service = with_ports(json!([{"port": 80}]));
-        service.metadata.creation_timestamp = serde_json::from_value(time).unwrap();
+        let service = with_metadata(&with_ports(json!([{"port": 80}])), "creationTimestamp", time);
         spec_of(&service, &[]).created
     };
     assert_eq!(created(json!("2024-05-01T12:34:56Z")), 20_240_501_123_456);

@@ -1,10 +1,11 @@
 //! The fields of Services and EndpointSlices that DNS needs.
 //!
-//! Objects are decoded to partial structs and stored in a compact form.
+//! They are stored in a compact form; the views from which they are made are not kept.
 
 use serde::{Deserialize, Serialize};
+use skep_object::Object;
 use skep_object::well_known::SERVICE_NAME;
-use std::collections::BTreeMap;
+use skep_views::{EndpointSlice, Text};
 use std::net::IpAddr;
 
 /// Protocol of a port.
@@ -22,12 +23,12 @@ pub enum Protocol {
 }
 
 impl Protocol {
-    fn from_api(name: Option<&str>) -> Option<Self> {
+    fn from_api(name: &str) -> Option<Self> {
         match name {
-            None | Some("TCP") => Some(Self::Tcp),
-            Some("UDP") => Some(Self::Udp),
-            Some("SCTP") => Some(Self::Sctp),
-            Some(_) => None,
+            "TCP" => Some(Self::Tcp),
+            "UDP" => Some(Self::Udp),
+            "SCTP" => Some(Self::Sctp),
+            _ => None,
         }
     }
 
@@ -105,67 +106,12 @@ pub struct Slice {
     pub endpoints: Box<[Endpoint]>,
 }
 
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct RawService {
-    spec: RawSpec,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct RawSpec {
-    r#type: Option<String>,
-    #[serde(rename = "clusterIP")]
-    cluster_ip: Option<String>,
-    #[serde(rename = "clusterIPs")]
-    cluster_ips: Option<Vec<String>>,
-    external_name: Option<String>,
-    ports: Option<Vec<RawPort>>,
-    publish_not_ready_addresses: Option<bool>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct RawPort {
-    name: Option<String>,
-    protocol: Option<String>,
-    port: Option<i32>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct RawSlice {
-    metadata: RawMeta,
-    endpoints: Option<Vec<RawEndpoint>>,
-    ports: Option<Vec<RawPort>>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct RawMeta {
-    labels: Option<BTreeMap<String, String>>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct RawEndpoint {
-    addresses: Option<Vec<String>>,
-    hostname: Option<String>,
-    conditions: Option<RawConditions>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct RawConditions {
-    ready: Option<bool>,
-}
-
-fn ports(raw: Option<Vec<RawPort>>) -> Box<[Port]> {
-    let known = raw.into_iter().flatten().filter_map(|port| {
+fn ports(all: &[skep_views::service::Port]) -> Box<[Port]> {
+    let known = all.iter().filter_map(|port| {
         Some(Port {
-            name: port.name.unwrap_or_default().to_ascii_lowercase().into(),
-            protocol: Protocol::from_api(port.protocol.as_deref())?,
-            number: port.port.and_then(|number| u16::try_from(number).ok()),
+            name: port.name.to_ascii_lowercase().into(),
+            protocol: Protocol::from_api(port.protocol())?,
+            number: port.number(),
         })
     });
     known.collect()
@@ -183,22 +129,21 @@ fn dashed(address: IpAddr) -> String {
 /// # Errors
 /// A field has an invalid type.
 pub fn service(json: &[u8]) -> Result<Option<Service>, serde_json::Error> {
-    let RawService { spec } = serde_json::from_slice(json)?;
-    let unready = spec.publish_not_ready_addresses.unwrap_or_default();
-    if spec.r#type.as_deref() == Some("ExternalName") {
-        let target = spec.external_name.unwrap_or_default();
-        let target = target.trim_end_matches('.');
+    let skep_views::Service { spec, .. } = serde_json::from_slice(json)?;
+    let unready = spec.publish_not_ready_addresses;
+    if spec.kind == "ExternalName" {
+        let target = spec.external_name.trim_end_matches('.');
         // An IP address is not a valid CNAME target.
         let usable = !target.is_empty() && target.parse::<IpAddr>().is_err();
         return Ok(usable.then(|| Service::External(target.into())));
     }
-    let listed = spec.cluster_ips.unwrap_or_default();
-    let listed = if listed.is_empty() { spec.cluster_ip.into_iter().collect() } else { listed };
+    let listed: Box<[Text]> =
+        if spec.cluster_ips.is_empty() { Box::from([spec.cluster_ip]) } else { spec.cluster_ips };
     if listed.first().is_some_and(|first| first == "None") {
         return Ok(Some(Service::Headless { unready }));
     }
     let addresses: Box<[IpAddr]> = listed.iter().filter_map(|ip| ip.parse().ok()).collect();
-    let ports = ports(spec.ports);
+    let ports = ports(&spec.ports);
     Ok((!addresses.is_empty()).then_some(Service::Cluster { addresses, ports, unready }))
 }
 
@@ -206,21 +151,17 @@ pub fn service(json: &[u8]) -> Result<Option<Service>, serde_json::Error> {
 ///
 /// # Errors
 /// A field has an invalid type.
-pub fn slice(json: &[u8]) -> Result<Option<Slice>, serde_json::Error> {
-    let raw: RawSlice = serde_json::from_slice(json)?;
-    let Some(service) = raw.metadata.labels.and_then(|mut labels| labels.remove(SERVICE_NAME)) else {
-        return Ok(None);
-    };
+pub fn slice(object: &Object) -> Result<Option<Slice>, serde_json::Error> {
+    let view: EndpointSlice = serde_json::from_slice(object.body())?;
+    let Some(service) = object.meta().labels.get(SERVICE_NAME) else { return Ok(None) };
     let mut endpoints = Vec::new();
-    for endpoint in raw.endpoints.into_iter().flatten() {
-        // An absent condition means unknown, which counts as ready.
-        let ready = endpoint.conditions.and_then(|c| c.ready).unwrap_or(true);
-        let own = endpoint.hostname.filter(|name| !name.is_empty());
+    for endpoint in &view.endpoints {
+        let own = &endpoint.hostname;
         // Addresses of type FQDN have no records.
-        for address in endpoint.addresses.into_iter().flatten().filter_map(|a| a.parse().ok()) {
-            let hostname = own.as_ref().map_or_else(|| dashed(address), |name| name.to_ascii_lowercase());
-            endpoints.push(Endpoint { address, hostname: hostname.into(), ready });
+        for address in endpoint.ips() {
+            let hostname = if own.is_empty() { dashed(address) } else { own.to_ascii_lowercase() };
+            endpoints.push(Endpoint { address, hostname: hostname.into(), ready: endpoint.is_ready() });
         }
     }
-    Ok(Some(Slice { service: service.into(), ports: ports(raw.ports), endpoints: endpoints.into() }))
+    Ok(Some(Slice { service: service.clone(), ports: ports(&view.ports), endpoints: endpoints.into() }))
 }

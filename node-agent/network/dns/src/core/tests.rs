@@ -15,10 +15,14 @@ fn put_service(zone: &mut Zone, namespace: &str, name: &str, spec: Value) {
     zone.set_service(namespace, name, objects::service(json.as_bytes()).unwrap());
 }
 
+fn decode_slice(tree: Value) -> Option<Slice> {
+    objects::slice(&skep_object::Object::from_value(tree, 1, &[]).unwrap()).unwrap()
+}
+
 fn put_slice(zone: &mut Zone, namespace: &str, name: &str, service: &str, ports: Value, endpoints: Value) {
     let labels = json!({"kubernetes.io/service-name": service});
-    let json = json!({"metadata": {"labels": labels}, "ports": ports, "endpoints": endpoints}).to_string();
-    zone.set_slice(namespace, name, objects::slice(json.as_bytes()).unwrap());
+    let tree = json!({"metadata": {"labels": labels}, "ports": ports, "endpoints": endpoints});
+    zone.set_slice(namespace, name, decode_slice(tree));
 }
 
 fn cluster() -> Zone {
@@ -450,14 +454,10 @@ fn decodes_or_rejects_unusual_objects() {
         panic!()
     };
     assert_eq!(ports.iter().map(|p| p.number).collect::<Vec<_>>(), [None, Some(2)]);
-    assert_eq!(
-        objects::slice(br#"{"metadata": {}, "endpoints": null}"#).unwrap(),
-        None,
-        "a slice without a Service"
-    );
+    assert_eq!(decode_slice(json!({"metadata": {}, "endpoints": null})), None, "a slice without a Service");
     let fqdn = json!({"metadata": {"labels": {"kubernetes.io/service-name": "s"}}, "ports": null,
         "endpoints": [{"addresses": ["a.example.com"]}]});
-    assert_eq!(objects::slice(fqdn.to_string().as_bytes()).unwrap().unwrap().endpoints.len(), 0);
+    assert_eq!(decode_slice(fqdn).unwrap().endpoints.len(), 0);
 }
 
 #[test]

@@ -57,7 +57,8 @@ pub fn zone() -> Zone {
             "endpoints": [{}]}}"#,
         endpoints.join(",")
     );
-    zone.set_slice("default", "many-1", objects::slice(slice.as_bytes()).unwrap());
+    let slice = skep_object::Object::from_value(serde_json::from_str(&slice).unwrap(), 1, &[]).unwrap();
+    zone.set_slice("default", "many-1", objects::slice(&slice).unwrap());
     zone
 }
 

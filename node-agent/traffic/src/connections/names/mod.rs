@@ -6,10 +6,12 @@ use skep_agent_common::pod_view::PodView;
 use skep_agent_common::subnets::{parse_subnet, subnet, tunnel_address};
 use skep_client::Change;
 use skep_client::PodCidrs;
-use skep_dataplane::k8s::Service;
+use skep_dataplane::k8s;
 use skep_object::well_known::SERVICE_NAME;
 use skep_object::{Meta, Object};
 use skep_reports::{Peer, ServiceName, Workload, workload_by_pod_name};
+use skep_views::endpoints::Endpoint;
+use skep_views::{EndpointSlice, Service};
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
@@ -116,33 +118,6 @@ struct NodeAddress {
     address: String,
 }
 
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct SliceFields {
-    endpoints: Option<Vec<SliceEndpoint>>,
-    ports: Option<Vec<SlicePort>>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct SlicePort {
-    port: Option<u16>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct SliceEndpoint {
-    addresses: Option<Vec<String>>,
-    target_ref: Option<Target>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Target {
-    kind: String,
-    name: Box<str>,
-}
-
 impl OwnPod {
     /// `None` for a pod without addresses of its own.
     fn read(object: &Object) -> Option<Self> {
@@ -179,15 +154,16 @@ fn node_addresses(node: &Object, ranges: &PodCidrs) -> Vec<IpAddr> {
     own.chain(pods.map(|pods| tunnel_address(&pods))).collect()
 }
 
+/// `None` for an invalid slice.
+fn read_slice(slice: &Object) -> Option<EndpointSlice> {
+    slice.read::<EndpointSlice>().ok().filter(|slice| !slice.has_invalid_port())
+}
+
 /// The pods of an EndpointSlice by address.
 fn slice_pods(slice: &Object) -> Vec<(IpAddr, Box<str>)> {
-    let fields: SliceFields = slice.read().unwrap_or_default();
-    let pod = |endpoint: SliceEndpoint| {
-        let target = endpoint.target_ref.filter(|target| target.kind == "Pod")?;
-        // The first address is the only one that counts (discovery/v1 `Endpoint.addresses`).
-        Some((endpoint.addresses?.first()?.parse().ok()?, target.name))
-    };
-    fields.endpoints.into_iter().flatten().filter_map(pod).collect()
+    let endpoints = read_slice(slice).unwrap_or_default().endpoints.into_iter();
+    let pods = endpoints.filter(|endpoint| endpoint.target.kind == "Pod");
+    pods.filter_map(|pod| Some((pod.ip()?, pod.target.name.into()))).collect()
 }
 
 /// The endpoints of an EndpointSlice, if it belongs to the Service `default/kubernetes`.
@@ -196,11 +172,9 @@ fn api_servers(slice: &Object) -> Option<Vec<SocketAddr>> {
     if &*meta.namespace != "default" || &**meta.labels.get(SERVICE_NAME)? != "kubernetes" {
         return None;
     }
-    let SliceFields { endpoints, ports } = slice.read().ok()?;
-    let port = ports?.first()?.port?;
-    let server =
-        |endpoint: SliceEndpoint| Some(SocketAddr::new(endpoint.addresses?.first()?.parse().ok()?, port));
-    Some(endpoints?.into_iter().filter_map(server).collect())
+    let EndpointSlice { endpoints, ports, .. } = read_slice(slice)?;
+    let port = ports.first()?.number()?;
+    Some(endpoints.iter().filter_map(Endpoint::ip).map(|ip| SocketAddr::new(ip, port)).collect())
 }
 
 /// A pod of which only the name is known.
@@ -210,7 +184,7 @@ fn remote_pod(namespace: &str, name: Box<str>) -> Arc<PodName> {
 }
 
 fn cluster_ips(service: &Object) -> Vec<IpAddr> {
-    service.read::<Service>().map(|service| service.addresses()).unwrap_or_default()
+    service.read::<Service>().map(|service| k8s::cluster_ips(&service)).unwrap_or_default()
 }
 
 impl Names {

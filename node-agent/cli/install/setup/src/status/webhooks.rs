@@ -4,6 +4,8 @@ use serde_json::Value;
 use skep_host::api::Refusal;
 use skep_object::json::{list, text};
 use skep_object::well_known::SERVICE_NAME;
+use skep_views::endpoints::Endpoint;
+use skep_views::{EndpointSlice, Service, View as _};
 use std::collections::BTreeMap;
 
 /// Reads a path of the API.
@@ -49,14 +51,13 @@ fn trouble(get: Get<'_>, namespace: &str, name: &str) -> Result<Option<&'static 
     }
     let service = match get(&format!("/api/v1/namespaces/{namespace}/services/{name}")) {
         Err(refusal) if refusal.code == 404 => return Ok(MISSING),
-        service => service?,
+        service => Service::from_tree(&service?),
     };
     let slices = get(&format!(
         "/apis/discovery.k8s.io/v1/namespaces/{namespace}/endpointslices?labelSelector={SERVICE_NAME}%3D{name}"
     ))?;
-    let mut endpoints = list(&slices, "items").iter().flat_map(|slice| list(slice, "endpoints"));
-    let may_answer =
-        service["spec"]["type"] == "ExternalName" || endpoints.any(|one| one["conditions"]["ready"] != false);
+    let is_ready = |slice: &Value| EndpointSlice::from_tree(slice).endpoints.iter().any(Endpoint::is_ready);
+    let may_answer = service.spec.kind == "ExternalName" || list(&slices, "items").iter().any(is_ready);
     Ok((!may_answer).then_some("has no ready endpoint"))
 }
 
