@@ -195,6 +195,7 @@ impl Services {
 mod tests {
     use super::*;
     use serde_json::json;
+    use skep_views::FromTree as _;
 
     fn service() -> Service {
         Service::from_tree(&json!({"metadata": {"name": "s"}, "spec": {"ipFamilies": ["IPv4", "IPv6"],

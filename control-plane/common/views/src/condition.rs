@@ -7,12 +7,12 @@ use serde::{Deserialize, Deserializer};
 
 strings! {
     /// The status of a condition.
-    enum ConditionStatus { True, False, Unknown }
+    pub enum ConditionStatus { True, False, Unknown }
 }
 
 views! {
     /// An entry of `status.conditions`.
-    struct Condition {
+    pub struct Condition {
         kind: Text = "type",
         status: ConditionStatus = "status",
         reason: Text = "reason",

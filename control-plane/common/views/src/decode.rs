@@ -1,7 +1,8 @@
-//! Decoding in one pass, and the macros that declare views.
+//! Decoding in one pass.
 //!
 //! Serde's derived decoders fail on `null` and on a wrong type. One such field would hide the whole object from all controllers.
 
+use crate::Text;
 use jiff::Timestamp;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{DeserializeSeed, Error, IgnoredAny, MapAccess, SeqAccess, Unexpected, Visitor};
@@ -9,27 +10,38 @@ use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 use skep_object::{Object, Quantity};
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::fmt;
 use std::marker::PhantomData;
+use std::net::IpAddr;
+
+// The macros expand in crates that need not depend on these.
+#[doc(hidden)]
+pub use {serde, serde_json, skep_object};
 
 /// The type of a field of a view. Each function converts one type of JSON value; `None` stands for a value that does not fit.
-pub(crate) trait Field: Sized {
+pub trait Field: Sized {
+    /// Converts a string.
     fn from_text(_: &str) -> Option<Self> {
         None
     }
 
+    /// Converts a boolean.
     fn from_bool(_: bool) -> Option<Self> {
         None
     }
 
+    /// Converts an integer.
     fn from_integer(_: i64) -> Option<Self> {
         None
     }
 
+    /// Converts a list.
     fn from_list<'de, A: SeqAccess<'de>>(list: A, _: Mode) -> Result<Option<Self>, A::Error> {
         IgnoredAny.visit_seq(list).map(|_| None)
     }
 
+    /// Converts an object.
     fn from_map<'de, A: MapAccess<'de>>(map: A, _: Mode) -> Result<Option<Self>, A::Error> {
         IgnoredAny.visit_map(map).map(|_| None)
     }
@@ -37,7 +49,7 @@ pub(crate) trait Field: Sized {
 
 /// What happens with a value that does not fit its field. A field that is missing or `null` has its default value in both modes.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Mode {
+pub enum Mode {
     /// The value counts as missing.
     Lenient,
     /// Decoding fails.
@@ -46,15 +58,12 @@ pub(crate) enum Mode {
 
 impl Mode {
     /// The decoder of the value that a path of keys leads to.
-    pub(crate) fn at<T>(self, path: &'static [&'static str]) -> Decoder<T> {
+    pub fn at<T>(self, path: &'static [&'static str]) -> Decoder<T> {
         Decoder { mode: self, path, field: PhantomData }
     }
 
     /// Decodes a whole value.
-    pub(crate) fn decode<'de, T: Field + Default, D: Deserializer<'de>>(
-        self,
-        json: D,
-    ) -> Result<T, D::Error> {
+    pub fn decode<'de, T: Field + Default, D: Deserializer<'de>>(self, json: D) -> Result<T, D::Error> {
         Ok(self.at::<T>(&[]).deserialize(json)?.unwrap_or_default())
     }
 
@@ -64,7 +73,7 @@ impl Mode {
 }
 
 /// Decodes the value that a path of keys leads to.
-pub(crate) struct Decoder<T> {
+pub struct Decoder<T> {
     mode: Mode,
     path: &'static [&'static str],
     field: PhantomData<T>,
@@ -144,107 +153,15 @@ impl<'de, T: Field> Visitor<'de> for Decoder<T> {
 /// A key of a JSON object, borrowed unless it has escapes.
 #[derive(Deserialize)]
 #[serde(transparent)]
-pub(crate) struct Key<'a>(#[serde(borrow)] pub(crate) Cow<'a, str>);
+pub struct Key<'a>(#[serde(borrow)] pub Cow<'a, str>);
 
 /// Decodes the view of an object.
-pub(crate) fn object<T: Field + Default>(object: &Object) -> T {
+pub fn object<T: Field + Default>(object: &Object) -> T {
     let view: Result<T, _> = Mode::Lenient.decode(&mut serde_json::Deserializer::from_slice(object.body()));
     // The JSON was parsed when the object was created, so only a defect can cause an error.
     let view =
         view.inspect_err(|error| tracing::error!(object = object.meta().key(), %error, "invalid JSON"));
     view.unwrap_or_default()
-}
-
-/// Implements [`Field`] for a struct, from the key of each field or a path of keys. Two paths must not begin with the same key.
-macro_rules! fields {
-    ($name:ty { $($field:ident = $key:literal $(/ $deeper:literal)*,)* }) => {
-        impl $crate::decode::Field for $name {
-            fn from_map<'de, A: serde::de::MapAccess<'de>>(mut map: A, mode: $crate::decode::Mode) -> Result<Option<Self>, A::Error> {
-                let mut view = Self::default();
-                while let Some($crate::decode::Key(key)) = map.next_key()? {
-                    match &*key {
-                        $($key => {
-                            let seed = mode.at(&[$($deeper),*]);
-                            view.$field = map.next_value_seed(seed)?.unwrap_or_default();
-                        })*
-                        _ => _ = map.next_value::<serde::de::IgnoredAny>()?,
-                    }
-                }
-                Ok(Some(view))
-            }
-        }
-    };
-}
-
-/// Declares structs with public fields, each with its path in the JSON. A struct marked `: View` stands for a whole object.
-macro_rules! views {
-    ($(
-        $(#[$doc:meta])*
-        struct $name:ident $(: $view:ident)? {
-            $($(#[$field_doc:meta])* $field:ident: $type:ty = $key:literal $(/ $deeper:literal)*,)*
-        }
-    )*) => {$(
-        $(#[$doc])*
-        #[derive(Clone, Debug, Default, PartialEq, Eq)]
-        pub struct $name {$(
-            #[doc = concat!("`", $key, $(".", $deeper,)* "`.")]
-            $(#[$field_doc])*
-            pub $field: $type,
-        )*}
-
-        fields!($name { $($field = $key $(/ $deeper)*,)* });
-
-        $(impl $crate::$view for $name {
-            fn decode(object: &skep_object::Object) -> Self {
-                $crate::decode::object(object)
-            }
-        }
-
-        impl<'de> serde::Deserialize<'de> for $name {
-            fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-                $crate::decode::Mode::Strict.decode(deserializer)
-            }
-        })?
-    )*};
-}
-
-/// Declares an enum for a string field. Its variants are named like the strings.
-macro_rules! strings {
-    ($(#[$doc:meta])* enum $name:ident { $($variant:ident),* }) => {
-        $(#[$doc])*
-        #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-        pub enum $name {
-            $(#[doc = concat!("`", stringify!($variant), "`.")] $variant,)*
-            /// Missing, or another string.
-            #[default]
-            Other,
-        }
-
-        impl $name {
-            /// The string in the JSON; empty for `Other`.
-            pub fn as_str(self) -> &'static str {
-                match self {
-                    $(Self::$variant => stringify!($variant),)*
-                    Self::Other => "",
-                }
-            }
-        }
-
-        impl From<&str> for $name {
-            fn from(text: &str) -> Self {
-                match text {
-                    $(stringify!($variant) => Self::$variant,)*
-                    _ => Self::Other,
-                }
-            }
-        }
-
-        impl $crate::decode::Field for $name {
-            fn from_text(text: &str) -> Option<Self> {
-                Some(text.into())
-            }
-        }
-    };
 }
 
 /// Implements [`Field`] for a type that wraps another one.
@@ -313,21 +230,32 @@ impl Field for bool {
     }
 }
 
-impl Field for i64 {
-    fn from_integer(value: i64) -> Option<Self> {
-        Some(value)
+macro_rules! integers {
+    ($($type:ty),*) => {$(
+        impl Field for $type {
+            fn from_integer(value: i64) -> Option<Self> {
+                value.try_into().ok()
+            }
+        }
+    )*};
+}
+
+integers!(i64, i32, u64, u32, u16);
+
+impl Field for IpAddr {
+    fn from_text(text: &str) -> Option<Self> {
+        text.parse().ok()
     }
 }
 
-impl Field for i32 {
-    fn from_integer(value: i64) -> Option<Self> {
-        value.try_into().ok()
-    }
-}
-
-impl Field for u16 {
-    fn from_integer(value: i64) -> Option<Self> {
-        value.try_into().ok()
+/// The entries whose values are of the right type.
+impl<T: Field> Field for BTreeMap<Text, T> {
+    fn from_map<'de, A: MapAccess<'de>>(mut map: A, mode: Mode) -> Result<Option<Self>, A::Error> {
+        let mut all = BTreeMap::new();
+        while let Some(Key(key)) = map.next_key()? {
+            all.extend(map.next_value_seed(mode.at(&[]))?.map(|value| (Text::from(&*key), value)));
+        }
+        Ok(Some(all))
     }
 }
 

@@ -5,19 +5,19 @@ use skep_object::taint::Taint;
 
 views! {
     /// A DeviceTaintRule.
-    struct DeviceTaintRule: View {
+    pub struct DeviceTaintRule: View {
         spec: DeviceTaintRuleSpec = "spec",
     }
 
     /// The spec of a DeviceTaintRule.
-    struct DeviceTaintRuleSpec {
+    pub struct DeviceTaintRuleSpec {
         /// Without a selector, the rule selects no device.
         selector: Option<DeviceSelector> = "deviceSelector",
         taint: Taint = "taint",
     }
 
     /// The devices that have all given names.
-    struct DeviceSelector {
+    pub struct DeviceSelector {
         driver: Option<Text> = "driver",
         pool: Option<Text> = "pool",
         device: Option<Text> = "device",

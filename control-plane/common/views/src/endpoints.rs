@@ -11,14 +11,14 @@ pub type SliceObject = Decoded<EndpointSlice>;
 
 views! {
     /// An EndpointSlice.
-    struct EndpointSlice: View {
+    pub struct EndpointSlice: View {
         address_type: Text = "addressType",
         endpoints: Box<[Endpoint]> = "endpoints",
         ports: Box<[Port]> = "ports",
     }
 
     /// An endpoint of an EndpointSlice.
-    struct Endpoint {
+    pub struct Endpoint {
         addresses: Box<[Text]> = "addresses",
         conditions: Conditions = "conditions",
         hostname: Text = "hostname",
@@ -28,27 +28,27 @@ views! {
     }
 
     /// The state of an endpoint.
-    struct Conditions {
+    pub struct Conditions {
         ready: Option<bool> = "ready",
         serving: Option<bool> = "serving",
         terminating: bool = "terminating",
     }
 
     /// The pod or node of an endpoint.
-    struct TargetReference {
+    pub struct TargetReference {
         kind: Text = "kind",
         name: Text = "name",
         uid: Option<Text> = "uid",
     }
 
     /// Who should use an endpoint. An empty list is no hint.
-    struct Hints {
+    pub struct Hints {
         for_zones: Box<[HintTarget]> = "forZones",
         for_nodes: Box<[HintTarget]> = "forNodes",
     }
 
     /// A zone or node in a hint.
-    struct HintTarget {
+    pub struct HintTarget {
         name: Text = "name",
     }
 }

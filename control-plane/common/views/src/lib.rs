@@ -9,17 +9,25 @@
 //! With [`View::of`], a version of an object is decoded once, and the result is shared within the process. The view then lives as long
 //! as its version, so every field costs memory for every object. Large fields that are rarely needed get a view of their own, such as
 //! [`PodTolerations`]. The programs of a node have little memory, and keep no views.
+//!
+//! A kind that several crates read has its view here. A crate that alone reads a kind, or a file or answer in JSON, declares that view
+//! beside its reader with [`views!`].
 
 #[macro_use]
-mod decode;
+mod macros;
 
+pub mod certificates;
 pub mod collections;
 mod condition;
+pub mod data;
+pub mod decode;
 pub mod devices;
 pub mod endpoints;
+pub mod ingress;
 mod metadata;
 pub mod node;
 pub mod pod;
+pub mod pod_details;
 pub mod service;
 pub mod storage;
 #[cfg(test)]
@@ -28,12 +36,14 @@ mod text;
 pub mod workload;
 
 pub use condition::{Condition, ConditionStatus};
+pub use data::{ConfigMap, Secret};
 pub use decode::Present;
 pub use devices::DeviceTaintRule;
 pub use endpoints::{EndpointSlice, SliceObject};
-pub use metadata::{Annotations, Metadata};
+pub use metadata::{Annotations, Header, Metadata, ObjectMeta, Reference};
 pub use node::{Lease, Node, NodeObject};
 pub use pod::{Availability, Pod, PodObject, PodPhase, PodTolerations};
+pub use pod_details::PodDetails;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
@@ -69,13 +79,17 @@ pub trait View: Sized + Send + Sync + 'static {
     fn of(object: &Object) -> Arc<Self> {
         object.derived(Self::decode)
     }
+}
 
-    /// Decodes a JSON tree. The view is empty if the tree is not an object of the API.
-    fn from_tree(tree: &Value) -> Self
-    where
-        Self: Default,
-    {
-        Object::from_wire(tree.clone()).map(|object| Self::decode(&object)).unwrap_or_default()
+/// Decoding of JSON trees, for whole objects and for their parts.
+pub trait FromTree {
+    /// Decodes a tree. What does not fit counts as missing.
+    fn from_tree(tree: &Value) -> Self;
+}
+
+impl<T: decode::Field + Default> FromTree for T {
+    fn from_tree(tree: &Value) -> Self {
+        decode::Mode::Lenient.decode(tree).unwrap_or_default()
     }
 }
 

@@ -1,4 +1,4 @@
-//! The metadata that [`skep_object::Meta`] lacks.
+//! Metadata, and references to objects.
 
 use crate::decode::{Field, Key, Mode};
 use crate::{Text, TextMap};
@@ -9,10 +9,43 @@ use skep_object::well_known::LAST_APPLIED;
 
 views! {
     /// The metadata that [`skep_object::Meta`] lacks.
-    struct Metadata {
+    pub struct Metadata {
         creation_timestamp: Option<Timestamp> = "creationTimestamp",
         deletion_grace_period_seconds: Option<i64> = "deletionGracePeriodSeconds",
         annotations: Annotations = "annotations",
+    }
+
+    /// The metadata of a tree, which has no [`skep_object::Meta`]. It has all annotations, so it is not for views that are kept.
+    pub struct ObjectMeta {
+        name: Text = "name",
+        namespace: Text = "namespace",
+        uid: Text = "uid",
+        resource_version: Text = "resourceVersion",
+        generation: Option<i64> = "generation",
+        creation_timestamp: Option<Timestamp> = "creationTimestamp",
+        deletion_timestamp: Option<Timestamp> = "deletionTimestamp",
+        labels: TextMap = "labels",
+        annotations: TextMap = "annotations",
+        owner_references: Box<[Reference]> = "ownerReferences",
+        finalizers: Box<[Text]> = "finalizers",
+    }
+
+    /// What objects of all kinds have.
+    pub struct Header: View {
+        api_version: Text = "apiVersion",
+        kind: Text = "kind",
+        metadata: ObjectMeta = "metadata",
+    }
+
+    /// A reference to an object, such as an owner.
+    pub struct Reference {
+        api_version: Text = "apiVersion",
+        kind: Text = "kind",
+        namespace: Text = "namespace",
+        name: Text = "name",
+        uid: Text = "uid",
+        /// Only for owners.
+        controller: bool = "controller",
     }
 }
 

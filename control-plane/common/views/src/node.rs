@@ -17,14 +17,14 @@ pub type NodeObject = Decoded<Node>;
 
 views! {
     /// A node.
-    struct Node: View {
+    pub struct Node: View {
         metadata: Metadata = "metadata",
         spec: NodeSpec = "spec",
         status: NodeStatus = "status",
     }
 
     /// The spec of a node.
-    struct NodeSpec {
+    pub struct NodeSpec {
         pod_cidr: Text = "podCIDR",
         pod_cidrs: Box<[Text]> = "podCIDRs",
         taints: Box<[Taint]> = "taints",
@@ -32,7 +32,7 @@ views! {
     }
 
     /// The status of a node.
-    struct NodeStatus {
+    pub struct NodeStatus {
         addresses: Box<[NodeAddress]> = "addresses",
         /// CPU in thousandths, other resources in their units.
         allocatable: Quantities = "allocatable",
@@ -46,13 +46,13 @@ views! {
     }
 
     /// An IP address or DNS name of a node.
-    struct NodeAddress {
+    pub struct NodeAddress {
         kind: Text = "type",
         address: Text = "address",
     }
 
     /// A condition of a node.
-    struct NodeCondition {
+    pub struct NodeCondition {
         kind: Text = "type",
         status: ConditionStatus = "status",
         /// By the node's clock, so only its changes matter.
@@ -60,7 +60,7 @@ views! {
     }
 
     /// A Lease.
-    struct Lease: View {
+    pub struct Lease: View {
         /// By the holder's clock, so only its changes matter.
         renew_time: Option<Text> = "spec" / "renewTime",
     }

@@ -13,19 +13,19 @@ pub type PodObject = Decoded<Pod>;
 
 strings! {
     /// The phase of a pod.
-    enum PodPhase { Pending, Running, Succeeded, Failed, Unknown }
+    pub enum PodPhase { Pending, Running, Succeeded, Failed, Unknown }
 }
 
 views! {
     /// A pod.
-    struct Pod: View {
+    pub struct Pod: View {
         metadata: Metadata = "metadata",
         spec: PodSpec = "spec",
         status: PodStatus = "status",
     }
 
     /// The spec of a pod.
-    struct PodSpec {
+    pub struct PodSpec {
         /// Empty until the pod is bound.
         node_name: Text = "nodeName",
         hostname: Text = "hostname",
@@ -42,7 +42,7 @@ views! {
     }
 
     /// A container or init container.
-    struct Container {
+    pub struct Container {
         name: Text = "name",
         ports: Box<[ContainerPort]> = "ports",
         requests: TextMap = "resources" / "requests",
@@ -50,39 +50,39 @@ views! {
     }
 
     /// A port of a container.
-    struct ContainerPort {
+    pub struct ContainerPort {
         name: Text = "name",
         container_port: u16 = "containerPort",
         protocol: Text = "protocol",
     }
 
     /// The affinity of a pod, as far as it names nodes.
-    struct Affinity {
+    pub struct Affinity {
         required_node_terms: Box<[NodeSelectorTerm]> =
             "nodeAffinity" / "requiredDuringSchedulingIgnoredDuringExecution" / "nodeSelectorTerms",
     }
 
     /// A term of node affinity.
-    struct NodeSelectorTerm {
+    pub struct NodeSelectorTerm {
         match_fields: Box<[FieldRequirement]> = "matchFields",
     }
 
     /// A requirement on a field of a node.
-    struct FieldRequirement {
+    pub struct FieldRequirement {
         key: Text = "key",
         operator: Text = "operator",
         values: Box<[Text]> = "values",
     }
 
     /// A volume of a pod.
-    struct PodVolume {
+    pub struct PodVolume {
         name: Text = "name",
         claim_name: Option<Text> = "persistentVolumeClaim" / "claimName",
         ephemeral: Option<Present> = "ephemeral",
     }
 
     /// The status of a pod.
-    struct PodStatus {
+    pub struct PodStatus {
         phase: PodPhase = "phase",
         reason: Text = "reason",
         conditions: Box<[Condition]> = "conditions",
@@ -96,31 +96,31 @@ views! {
     }
 
     /// An address of a pod.
-    struct PodIp {
+    pub struct PodIp {
         ip: Text = "ip",
     }
 
     /// The status of a container.
-    struct ContainerStatus {
+    pub struct ContainerStatus {
         name: Text = "name",
         restart_count: i64 = "restartCount",
         state: ContainerState = "state",
     }
 
     /// The state of a container.
-    struct ContainerState {
+    pub struct ContainerState {
         waiting: Option<Present> = "waiting",
         terminated: Option<Terminated> = "terminated",
     }
 
     /// The state of a container that has exited.
-    struct Terminated {
+    pub struct Terminated {
         exit_code: i64 = "exitCode",
         finished_at: Option<Timestamp> = "finishedAt",
     }
 
     /// The tolerations of a pod. Nearly all pods have some, but they only matter on nodes with taints.
-    struct PodTolerations: View {
+    pub struct PodTolerations: View {
         tolerations: Box<[Toleration]> = "spec" / "tolerations",
     }
 }

@@ -11,14 +11,14 @@ pub type ServiceObject = Decoded<Service>;
 
 views! {
     /// A Service.
-    struct Service: View {
+    pub struct Service: View {
         metadata: Metadata = "metadata",
         spec: ServiceSpec = "spec",
         ingress: Box<[Ingress]> = "status" / "loadBalancer" / "ingress",
     }
 
     /// The spec of a Service.
-    struct ServiceSpec {
+    pub struct ServiceSpec {
         kind: Text = "type",
         selector: Option<TextMap> = "selector",
         ports: Box<[Port]> = "ports",
@@ -39,7 +39,7 @@ views! {
 
     /// A port of a Service or of an EndpointSlice. Numbers are as wide as in the API, so that an invalid one affects no other port.
     #[derive(Hash)]
-    struct Port {
+    pub struct Port {
         /// Empty for the only port.
         name: Text = "name",
         /// Without it, the protocol is TCP.
@@ -53,7 +53,7 @@ views! {
     }
 
     /// An address of a Service's load balancer.
-    struct Ingress {
+    pub struct Ingress {
         ip: Text = "ip",
         ip_mode: Option<Text> = "ipMode",
     }
@@ -61,12 +61,12 @@ views! {
 
 strings! {
     /// Which endpoints a node uses for a Service.
-    enum TrafficPolicy { Cluster, Local }
+    pub enum TrafficPolicy { Cluster, Local }
 }
 
 strings! {
     /// What keeps the connections of a client at one endpoint.
-    enum SessionAffinity { ClientIP }
+    pub enum SessionAffinity { ClientIP }
 }
 
 impl Port {

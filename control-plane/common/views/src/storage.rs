@@ -12,19 +12,19 @@ pub type ClaimObject = Decoded<PersistentVolumeClaim>;
 
 strings! {
     /// The phase of a volume or of a claim.
-    enum VolumePhase { Pending, Available, Bound, Released, Failed, Lost }
+    pub enum VolumePhase { Pending, Available, Bound, Released, Failed, Lost }
 }
 
 views! {
     /// A PersistentVolume.
-    struct PersistentVolume: View {
+    pub struct PersistentVolume: View {
         metadata: Metadata = "metadata",
         spec: VolumeSpec = "spec",
         phase: VolumePhase = "status" / "phase",
     }
 
     /// The spec of a PersistentVolume.
-    struct VolumeSpec {
+    pub struct VolumeSpec {
         access_modes: Box<[Text]> = "accessModes",
         claim_ref: Option<ClaimReference> = "claimRef",
         csi: Option<CsiSource> = "csi",
@@ -35,7 +35,7 @@ views! {
     }
 
     /// The claim that a volume is bound to or reserved for.
-    struct ClaimReference {
+    pub struct ClaimReference {
         namespace: Text = "namespace",
         name: Text = "name",
         /// Empty while the volume is only reserved.
@@ -43,20 +43,20 @@ views! {
     }
 
     /// The storage behind a CSI volume.
-    struct CsiSource {
+    pub struct CsiSource {
         driver: Option<Text> = "driver",
         volume_handle: Text = "volumeHandle",
     }
 
     /// A PersistentVolumeClaim.
-    struct PersistentVolumeClaim: View {
+    pub struct PersistentVolumeClaim: View {
         metadata: Metadata = "metadata",
         spec: ClaimSpec = "spec",
         status: ClaimStatus = "status",
     }
 
     /// The spec of a PersistentVolumeClaim.
-    struct ClaimSpec {
+    pub struct ClaimSpec {
         requested: Option<Quantity> = "resources" / "requests" / "storage",
         storage_class_name: Text = "storageClassName",
         volume_attributes_class_name: Text = "volumeAttributesClassName",
@@ -65,7 +65,7 @@ views! {
     }
 
     /// The status of a PersistentVolumeClaim.
-    struct ClaimStatus {
+    pub struct ClaimStatus {
         phase: VolumePhase = "phase",
         capacity: Option<Quantity> = "capacity" / "storage",
         current_attributes_class: Text = "currentVolumeAttributesClassName",
@@ -73,18 +73,18 @@ views! {
     }
 
     /// A StorageClass.
-    struct StorageClass: View {
+    pub struct StorageClass: View {
         provisioner: Text = "provisioner",
         volume_binding_mode: Text = "volumeBindingMode",
     }
 
     /// A CSIDriver.
-    struct CsiDriver: View {
+    pub struct CsiDriver: View {
         spec: CsiDriverSpec = "spec",
     }
 
     /// The spec of a CSIDriver.
-    struct CsiDriverSpec {
+    pub struct CsiDriverSpec {
         /// True if it is missing.
         attach_required: Option<bool> = "attachRequired",
         storage_capacity: bool = "storageCapacity",
@@ -93,20 +93,20 @@ views! {
     }
 
     /// A VolumeAttachment.
-    struct VolumeAttachment: View {
+    pub struct VolumeAttachment: View {
         spec: AttachmentSpec = "spec",
         status: AttachmentStatus = "status",
     }
 
     /// The spec of a VolumeAttachment.
-    struct AttachmentSpec {
+    pub struct AttachmentSpec {
         attacher: Text = "attacher",
         node_name: Text = "nodeName",
         volume_name: Text = "source" / "persistentVolumeName",
     }
 
     /// The status of a VolumeAttachment.
-    struct AttachmentStatus {
+    pub struct AttachmentStatus {
         attached: bool = "attached",
         attach_error: Text = "attachError" / "message",
     }

@@ -3,6 +3,7 @@
 use crate::decode::{Field, Key, Mode, exact};
 use serde::de::MapAccess;
 use serde::{Serialize, Serializer};
+use std::borrow::Borrow;
 use std::fmt;
 use std::ops::Deref;
 
@@ -22,6 +23,12 @@ impl Deref for Text {
     type Target = str;
 
     fn deref(&self) -> &str {
+        &self.0
+    }
+}
+
+impl Borrow<str> for Text {
+    fn borrow(&self) -> &str {
         &self.0
     }
 }

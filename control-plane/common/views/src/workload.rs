@@ -12,44 +12,44 @@ const JOB_CONTROLLER: &str = "kubernetes.io/job-controller";
 
 views! {
     /// Any object that selects pods, such as a ReplicaSet, or a scale subresource.
-    struct Workload: View {
+    pub struct Workload: View {
         spec: WorkloadSpec = "spec",
     }
 
     /// The spec of a workload.
-    struct WorkloadSpec {
+    pub struct WorkloadSpec {
         replicas: Option<i64> = "replicas",
         /// A map of labels in a ReplicationController, and a label selector in other kinds.
         selector: Value = "selector",
     }
 
     /// A Job.
-    struct Job: View {
+    pub struct Job: View {
         spec: JobSpec = "spec",
         status: JobStatus = "status",
     }
 
     /// The spec of a Job.
-    struct JobSpec {
+    pub struct JobSpec {
         managed_by: Option<Text> = "managedBy",
         ttl_seconds_after_finished: Option<i64> = "ttlSecondsAfterFinished",
     }
 
     /// The status of a Job.
-    struct JobStatus {
+    pub struct JobStatus {
         conditions: Box<[Condition]> = "conditions",
         start_time: Option<Timestamp> = "startTime",
         completion_time: Option<Timestamp> = "completionTime",
     }
 
     /// A PodDisruptionBudget.
-    struct PodDisruptionBudget: View {
+    pub struct PodDisruptionBudget: View {
         selector: Value = "spec" / "selector",
         status: BudgetStatus = "status",
     }
 
     /// The status of a PodDisruptionBudget.
-    struct BudgetStatus {
+    pub struct BudgetStatus {
         disruptions_allowed: i64 = "disruptionsAllowed",
         /// The times of approved evictions, by the names of the pods.
         disrupted_pods: TextMap = "disruptedPods",

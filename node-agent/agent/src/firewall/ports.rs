@@ -55,6 +55,7 @@ fn external_ports(service: &Service, node: IpAddr) -> Vec<ServicePorts> {
 mod tests {
     use super::*;
     use skep_object::Object;
+    use skep_views::FromTree as _;
     use std::sync::Arc;
 
     #[test]

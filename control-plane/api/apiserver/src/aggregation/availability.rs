@@ -252,6 +252,7 @@ pub(crate) async fn run(client: Arc<dyn Client>, aggregator: Arc<Aggregator>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use skep_views::FromTree as _;
 
     #[test]
     fn unavailable_versions_name_the_missing_part() {

@@ -5,7 +5,7 @@ use super::pod::PodView;
 use serde_json::Value;
 use skep_reports::{TraceService, TraceStep};
 use skep_views::service::{ServiceSpec, TargetPort};
-use skep_views::{EndpointSlice, Service, View as _};
+use skep_views::{EndpointSlice, FromTree as _, Service};
 use std::net::IpAddr;
 
 const STAGE: &str = "service";

@@ -5,7 +5,7 @@ use skep_host::api::Refusal;
 use skep_object::json::{list, text};
 use skep_object::well_known::SERVICE_NAME;
 use skep_views::endpoints::Endpoint;
-use skep_views::{EndpointSlice, Service, View as _};
+use skep_views::{EndpointSlice, FromTree as _, Service};
 use std::collections::BTreeMap;
 
 /// Reads a path of the API.
