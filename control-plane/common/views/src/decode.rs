@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{DeserializeSeed, Error, IgnoredAny, MapAccess, SeqAccess, Unexpected, Visitor};
 use serde::{Deserialize, Deserializer};
-use serde_json::Value;
+use serde_json::{Number, Value};
 use skep_object::{Object, Quantity};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -34,6 +34,11 @@ pub trait Field: Sized {
     /// Converts an integer.
     fn from_integer(_: i64) -> Option<Self> {
         None
+    }
+
+    /// Converts a number. Most types take only integers.
+    fn from_number(number: Number) -> Option<Self> {
+        Self::from_integer(number.as_i64()?)
     }
 
     /// Converts a list.
@@ -109,7 +114,7 @@ impl<'de, T: Field> Visitor<'de> for Decoder<T> {
     }
 
     fn visit_f64<E: Error>(self, value: f64) -> Result<Option<T>, E> {
-        self.finish(Unexpected::Float(value), None)
+        self.finish(Unexpected::Float(value), Number::from_f64(value).and_then(T::from_number))
     }
 
     fn visit_bool<E: Error>(self, value: bool) -> Result<Option<T>, E> {
@@ -117,11 +122,11 @@ impl<'de, T: Field> Visitor<'de> for Decoder<T> {
     }
 
     fn visit_i64<E: Error>(self, value: i64) -> Result<Option<T>, E> {
-        self.finish(Unexpected::Signed(value), T::from_integer(value))
+        self.finish(Unexpected::Signed(value), T::from_number(value.into()))
     }
 
     fn visit_u64<E: Error>(self, value: u64) -> Result<Option<T>, E> {
-        self.finish(Unexpected::Unsigned(value), i64::try_from(value).ok().and_then(T::from_integer))
+        self.finish(Unexpected::Unsigned(value), T::from_number(value.into()))
     }
 
     fn visit_str<E: Error>(self, value: &str) -> Result<Option<T>, E> {
@@ -178,6 +183,10 @@ macro_rules! wrapper {
 
             fn from_integer(value: i64) -> Option<Self> {
                 T::from_integer(value).map($wrap)
+            }
+
+            fn from_number(number: Number) -> Option<Self> {
+                T::from_number(number).map($wrap)
             }
 
             fn from_list<'de, A: SeqAccess<'de>>(list: A, mode: Mode) -> Result<Option<Self>, A::Error> {

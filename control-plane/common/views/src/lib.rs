@@ -28,6 +28,7 @@ mod metadata;
 pub mod node;
 pub mod pod;
 pub mod pod_details;
+pub mod raw;
 pub mod service;
 pub mod storage;
 #[cfg(test)]

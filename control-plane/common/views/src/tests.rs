@@ -148,3 +148,15 @@ fn the_class_annotation_takes_precedence() {
     let key = skep_object::volume::CLASS_ANNOTATION;
     assert_eq!([json!(null), json!({key: ""}), json!({key: "a"})].map(class), ["field", "", "a"]);
 }
+
+#[test]
+fn raw_fields_tell_invalid_values_from_missing_ones() {
+    use crate::raw::{Entries, Given, Raw};
+
+    for value in [json!(1.5), json!(u64::MAX), json!(-1), json!(""), json!(false), json!([null]), json!({})] {
+        assert_eq!(*Raw::from_tree(&value), value);
+        assert_eq!(Given::from_tree(&value).0, Some(crate::Reference::default()), "{value}");
+        assert_eq!(Entries::<crate::Reference>::from_tree(&json!([value, null])).len(), 2, "{value}");
+    }
+    assert_eq!(Given::<crate::Reference>::from_tree(&Value::Null).0, None);
+}
