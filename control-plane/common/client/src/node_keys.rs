@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use skep_views::{FromTree as _, Header};
 
 /// The group of the bootstrap tokens with which machines join as servers.
 pub const SERVER_TOKENS: &str = "system:bootstrappers:skep:servers";
@@ -56,9 +57,9 @@ impl Request {
 
     /// The request in a Node, unless its agent has completed it.
     pub fn open(node: &Value) -> Option<Self> {
-        let annotations = &node["metadata"]["annotations"];
-        let request: Self = serde_json::from_str(annotations[REQUEST].as_str()?).ok()?;
-        let answer = annotations[ANSWER].as_str().and_then(|text| text.parse().ok());
+        let annotations = Header::from_tree(node).metadata.annotations;
+        let request: Self = serde_json::from_str(annotations.get(REQUEST)?).ok()?;
+        let answer = annotations.get(ANSWER).and_then(|text| text.parse().ok());
         (answer != Some(request.version)).then_some(request)
     }
 }

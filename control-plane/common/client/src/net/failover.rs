@@ -13,6 +13,7 @@
 use http::Method;
 use serde_json::Value;
 use skep_object::{Reason, Status};
+use skep_views::{FromTree as _, Header, Text, views};
 
 /// Paths of the groups that only consist of reviews.
 const REVIEWS: [&str; 2] = ["/apis/authentication.k8s.io/", "/apis/authorization.k8s.io/"];
@@ -50,19 +51,36 @@ fn is_harmless_twice(method: &Method, path: &str, body: &[u8]) -> bool {
     method == Method::GET || (method == Method::POST && stores_nothing(path))
 }
 
+views! {
+    /// A step of a JSON patch.
+    struct Step {
+        op: Text = "op",
+        path: Text = "path",
+    }
+
+    /// The options of a deletion.
+    struct Deletion {
+        preconditions: Preconditions = "preconditions",
+    }
+
+    struct Preconditions {
+        uid: Option<Text> = "uid",
+        resource_version: Option<Text> = "resourceVersion",
+    }
+}
+
 /// Whether an object or a patch is only valid for one resource version.
 fn names_version(body: &Value) -> bool {
-    let tests_version = |step: &Value| step["op"] == "test" && step["path"] == "/metadata/resourceVersion";
+    let tests_version = |step: Step| step.op == "test" && step.path == "/metadata/resourceVersion";
     match body {
-        Value::Array(steps) => steps.iter().any(tests_version),
-        object => object["metadata"]["resourceVersion"].as_str().is_some_and(|version| !version.is_empty()),
+        Value::Array(steps) => steps.iter().map(Step::from_tree).any(tests_version),
+        object => !Header::from_tree(object).metadata.resource_version.is_empty(),
     }
 }
 
 /// Whether the options of a deletion restrict it to one object.
 fn has_precondition(options: &Value) -> bool {
-    let conditions = &options["preconditions"];
-    conditions["uid"].is_string() || conditions["resourceVersion"].is_string()
+    Deletion::from_tree(options).preconditions != Preconditions::default()
 }
 
 /// Whether the API server only answers what is posted to this path.

@@ -5,6 +5,8 @@ use jiff::Timestamp;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use skep_object::decode::{Format, decode};
+use skep_views::raw::Raw;
+use skep_views::{FromTree as _, Text, views};
 use std::fmt;
 use std::io::{ErrorKind, IsTerminal};
 use std::process::{Command, Stdio};
@@ -17,6 +19,22 @@ const V1BETA1: &str = "client.authentication.k8s.io/v1beta1";
 
 /// Environment variable with the ExecCredential that is passed to the program.
 const INFO: &str = "KUBERNETES_EXEC_INFO";
+
+views! {
+    /// What a program prints.
+    struct ExecCredential {
+        api_version: Raw = "apiVersion",
+        kind: Raw = "kind",
+        status: CredentialStatus = "status",
+    }
+
+    struct CredentialStatus {
+        token: Text = "token",
+        certificate: Text = "clientCertificateData",
+        key: Text = "clientKeyData",
+        expires: Text = "expirationTimestamp",
+    }
+}
 
 /// A program, as a kubeconfig describes it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -101,24 +119,27 @@ impl Program {
     fn read(&self, output: &[u8]) -> Result<TemporaryLogin, String> {
         let decoded = decode(output, Format::Yaml);
         let answer = decoded.map_err(|error| format!("has printed no ExecCredential: {error}"))?.value;
-        if answer["kind"] != "ExecCredential" || answer["apiVersion"] != self.api_version {
+        let ExecCredential { api_version: Raw(version), kind: Raw(kind), status } =
+            ExecCredential::from_tree(&answer);
+        if kind != "ExecCredential" || version != self.api_version {
             return Err(format!(
-                "has printed the kind {} of {}, and not an ExecCredential of {}",
-                answer["kind"], answer["apiVersion"], self.api_version
+                "has printed the kind {kind} of {version}, and not an ExecCredential of {}",
+                self.api_version
             ));
         }
-        let text =
-            |name: &str| answer["status"][name].as_str().map(str::trim).filter(|text| !text.is_empty());
-        let certificate = match (text("clientCertificateData"), text("clientKeyData")) {
+        let [token, certificate, key, expires] =
+            [&status.token, &status.certificate, &status.key, &status.expires]
+                .map(|text| Some(text.trim()).filter(|text| !text.is_empty()));
+        let certificate = match (certificate, key) {
             (Some(certificate), Some(key)) => Some((certificate.into(), key.into())),
             (None, None) => None,
             _ => return Err("has printed only one of clientCertificateData and clientKeyData".to_owned()),
         };
-        let authorization = text("token").map(|token| format!("Bearer {token}"));
+        let authorization = token.map(|token| format!("Bearer {token}"));
         if certificate.is_none() && authorization.is_none() {
             return Err("has printed neither a token nor a certificate".to_owned());
         }
-        let expires = text("expirationTimestamp").map(str::parse::<Timestamp>).transpose();
+        let expires = expires.map(str::parse::<Timestamp>).transpose();
         let expires =
             expires.map_err(|error| format!("has printed an invalid expirationTimestamp: {error}"))?;
         let login = Login { certificate, authorization };

@@ -5,12 +5,12 @@ pub mod short_lived;
 
 use crate::{Client, Collection, HttpClient, Informer, ListOptions};
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 use skep_base::file::Durability;
 use skep_object::{Object, well_known};
+use skep_views::{EndpointSlice, View as _};
 use std::fs;
 use std::io::{self, ErrorKind};
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -139,23 +139,19 @@ fn lists_api_servers(slice: &Object) -> bool {
 /// The addresses of the API servers in EndpointSlices, in order.
 pub fn addresses(slices: &[Arc<Object>]) -> Vec<SocketAddr> {
     let slices = slices.iter().filter(|slice| lists_api_servers(slice));
-    let mut found: Vec<SocketAddr> = slices.flat_map(|slice| ready_addresses(&slice.value())).collect();
+    let mut found: Vec<SocketAddr> =
+        slices.flat_map(|slice| ready_addresses(&EndpointSlice::decode(slice))).collect();
     found.sort_unstable();
     found.dedup();
     found.truncate(MAX_SERVERS);
     found
 }
 
-fn ready_addresses(slice: &Value) -> Vec<SocketAddr> {
-    let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
-    let ports = list(&slice["ports"]);
-    let port = ports.iter().find(|port| port["name"] == PORT_NAME).and_then(|port| port["port"].as_u64());
-    let Some(port) = port.and_then(|port| u16::try_from(port).ok()) else { return Vec::new() };
-    let mut endpoints = list(&slice["endpoints"]);
-    endpoints.retain(|endpoint| endpoint["conditions"]["ready"] != false);
-    let texts = endpoints.iter().flat_map(|endpoint| list(&endpoint["addresses"]));
-    let addresses = texts.filter_map(|text| text.as_str()?.parse::<IpAddr>().ok());
-    addresses.map(|address| SocketAddr::new(address, port)).collect()
+fn ready_addresses(slice: &EndpointSlice) -> Vec<SocketAddr> {
+    let port = slice.ports.iter().find(|port| port.name == PORT_NAME);
+    let Some(port) = port.and_then(|port| port.number()) else { return Vec::new() };
+    let ready = slice.endpoints.iter().filter(|endpoint| endpoint.is_ready());
+    ready.flat_map(|endpoint| endpoint.ips()).map(|address| SocketAddr::new(address, port)).collect()
 }
 
 #[cfg(test)]

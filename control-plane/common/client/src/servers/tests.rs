@@ -2,7 +2,7 @@ use super::*;
 use crate::net::fake::{Answer, Authority, Server};
 use crate::{Client, Collection};
 use http::Method;
-use serde_json::json;
+use serde_json::{Value, json};
 use skep_testing::wait::until;
 
 /// An EndpointSlice of a Service.
