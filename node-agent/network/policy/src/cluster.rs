@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use serde_json::Value;
 use skep_object::Object;
+use skep_views::{Node, View as _};
 
 use crate::blocks::Block;
 
@@ -56,12 +56,10 @@ impl Machine {
     /// Reads a Node. Besides the addresses that it lists, a node has the first two of each of its pod CIDRs, which no pod gets.
     #[must_use]
     pub fn read(node: &Object) -> Self {
-        let tree = node.value();
-        let listed = tree["status"]["addresses"].as_array().into_iter().flatten();
-        let listed = listed.filter_map(|one| one["address"].as_str()?.parse::<IpAddr>().ok());
-        let ranges = tree["spec"]["podCIDRs"].as_array().into_iter().flatten().filter_map(Value::as_str);
-        let first_two =
-            ranges.filter_map(Block::parse).map(|range| Block { length: range.length.max(127), ..range });
+        let Node { spec, status, .. } = Node::decode(node);
+        let listed = status.addresses.iter().filter_map(|one| one.address.parse::<IpAddr>().ok());
+        let ranges = spec.pod_cidrs.iter().filter_map(|range| Block::parse(range));
+        let first_two = ranges.map(|range| Block { length: range.length.max(127), ..range });
         Self {
             labels: node.meta().labels.clone(),
             addresses: listed.map(Block::from).chain(first_two).collect(),

@@ -7,6 +7,7 @@
 //! rule sets, and is also available without the feature `kernel`, for clients.
 #![cfg_attr(not(feature = "kernel"), allow(dead_code))]
 
+pub mod api;
 pub mod cluster;
 
 #[cfg(feature = "kernel")]

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use serde_json::Value;
 use skep_object::{LabelSelector, Object};
 
 use crate::NamedPort;
+use crate::api::Metadata;
 use crate::peer::{Peer, PodSelector, Scope};
 use crate::traffic::{ALL_PORTS, Traffic};
 
@@ -79,23 +79,22 @@ pub(crate) struct Policy {
 }
 
 impl Policy {
-    /// The policy of an object with this content, still without subject and rules.
-    pub(crate) fn new(tier: Tier, object: &Object, tree: &Value) -> Self {
-        let text = |value: &Value| Box::from(value.as_str().unwrap_or_default());
+    /// The policy of an object, still without subject and rules.
+    pub(crate) fn new(tier: Tier, object: &Object, api_version: &str, metadata: &Metadata) -> Self {
         let meta = object.meta();
         let origin = Origin {
             namespace: meta.namespace.clone(),
             name: meta.name.clone(),
             uid: meta.uid.clone(),
             kind: if tier == Tier::Network { "NetworkPolicy" } else { "ClusterNetworkPolicy" },
-            api_version: text(&tree["apiVersion"]),
+            api_version: api_version.into(),
         };
         Self {
             tier,
             priority: 0,
             name: origin.to_string(),
             origin: Arc::new(origin),
-            created: text(&tree["metadata"]["creationTimestamp"]),
+            created: metadata.created.as_str().into(),
             subject: PodSelector { scope: Scope::Named("".into()), pods: LabelSelector::default() },
             ingress: None,
             egress: None,

@@ -2,12 +2,16 @@
 
 use std::sync::Arc;
 
-use serde_json::Value;
 use skep_abi::proto;
 use skep_object::{LabelSelector, Object};
+use skep_views::View as _;
+use skep_views::raw::{Given, Raw};
 
-use super::{cidr, domain_peer, items, port, port_range, selector};
+use super::{cidr, domain_peer, port_range, selector};
 use crate::Machine;
+use crate::api::{
+    ClusterAction, ClusterPeer, ClusterPolicy, ClusterRule, ClusterTier, Destination, Direction, Protocol,
+};
 use crate::peer::{Peer, PodSelector, Scope};
 use crate::policy::{Action, Policy, Ports, Rule, Tier};
 use crate::traffic::{ALL_PORTS, Traffic};
@@ -15,53 +19,46 @@ use crate::traffic::{ALL_PORTS, Traffic};
 /// Whether a ClusterNetworkPolicy depends on the nodes of the cluster.
 #[must_use]
 pub fn selects_nodes(policy: &Object) -> bool {
-    let tree = policy.value();
-    let mut peers = items(&tree["spec"]["egress"]).iter().flat_map(|rule| items(&rule["to"]));
-    peers.any(|peer| !peer["nodes"].is_null())
+    let rules = ClusterPolicy::decode(policy).spec.egress;
+    rules.iter().flat_map(|rule| rule.to.iter()).any(|peer| !peer.nodes.is_null())
 }
 
 /// Reads a ClusterNetworkPolicy. Its selectors of nodes become the addresses that these have now.
 pub(crate) fn cluster_network_policy(object: &Object, nodes: &[Arc<Machine>]) -> Policy {
-    let tree = object.value();
-    let spec = &tree["spec"];
-    let tier = match spec["tier"].as_str() {
-        Some("Admin") => Tier::Admin,
-        Some("Baseline") => Tier::Baseline,
-        _ => {
-            let mut policy = Policy::new(Tier::Baseline, object, &tree);
-            policy.report("it is not enforced, because spec.tier is neither Admin nor Baseline");
-            return policy;
-        }
-    };
-    let mut policy = Policy::new(tier, object, &tree);
-    match read_pods(&spec["subject"]) {
+    let ClusterPolicy { api_version, metadata, spec } = ClusterPolicy::decode(object);
+    let tier = if spec.tier == ClusterTier::Admin { Tier::Admin } else { Tier::Baseline };
+    let mut policy = Policy::new(tier, object, &api_version, &metadata);
+    if spec.tier == ClusterTier::Other {
+        policy.report("it is not enforced, because spec.tier is neither Admin nor Baseline");
+        return policy;
+    }
+    match read_pods(&spec.subject) {
         Ok(subject) => policy.subject = subject,
         Err(why) => {
             policy.report(&format!("it is not enforced, because of spec.subject: {why}"));
             return policy;
         }
     }
-    policy.priority = spec["priority"].as_i64().unwrap_or_default();
-    policy.ingress = read_rules(&mut policy, spec, "ingress", "from", nodes);
-    policy.egress = read_rules(&mut policy, spec, "egress", "to", nodes);
+    policy.priority = spec.priority;
+    policy.ingress = read_rules(&mut policy, &spec.ingress, Direction::Ingress, nodes);
+    policy.egress = read_rules(&mut policy, &spec.egress, Direction::Egress, nodes);
     policy
 }
 
 /// The rules for a direction; none if there are none, since then the policy does not affect it.
 fn read_rules(
     policy: &mut Policy,
-    spec: &Value,
-    direction: &str,
-    side: &str,
+    listed: &[ClusterRule],
+    direction: Direction,
     nodes: &[Arc<Machine>],
 ) -> Option<Vec<Rule>> {
     let mut rules = Vec::new();
-    for (index, rule) in items(&spec[direction]).iter().enumerate() {
-        let at = format!("spec.{direction}[{index}]");
-        match read_rule(rule, side, nodes) {
+    for (index, rule) in listed.iter().enumerate() {
+        let at = format!("spec.{}[{index}]", direction.fields().0);
+        match read_rule(rule, direction, nodes) {
             Ok(rule) => rules.push(rule),
             // The API demands this of rules with fields that an implementation does not know.
-            Err(why) if rule["action"] == "Accept" => {
+            Err(why) if rule.action == ClusterAction::Accept => {
                 policy.report(&format!("{at} accepts nothing: {why}"));
             }
             Err(why) => {
@@ -73,22 +70,23 @@ fn read_rules(
     (!rules.is_empty()).then_some(rules)
 }
 
-fn read_rule(rule: &Value, side: &str, nodes: &[Arc<Machine>]) -> Result<Rule, String> {
-    let action = match rule["action"].as_str() {
-        Some("Accept") => Action::Accept,
-        Some("Deny") => Action::Deny,
-        Some("Pass") => Action::Pass,
-        _ => return Err("its action is none of Accept, Deny and Pass".to_owned()),
+fn read_rule(rule: &ClusterRule, direction: Direction, nodes: &[Arc<Machine>]) -> Result<Rule, String> {
+    let action = match rule.action {
+        ClusterAction::Accept => Action::Accept,
+        ClusterAction::Deny => Action::Deny,
+        ClusterAction::Pass => Action::Pass,
+        ClusterAction::Other => return Err("its action is none of Accept, Deny and Pass".to_owned()),
     };
-    let list = items(&rule[side]);
+    let is_egress = direction == Direction::Egress;
+    let list = if is_egress { &*rule.to } else { &*rule.from };
     if list.is_empty() {
-        return Err(format!("`{side}` is empty"));
+        return Err(format!("`{}` is empty", direction.fields().1));
     }
     let mut peers = Vec::new();
     for peer in list {
-        let domains = if side == "to" { items(&peer["domainNames"]) } else { &[] };
-        if side == "to" && !peer["nodes"].is_null() {
-            let selector = selector(&peer["nodes"])?;
+        let domains = if is_egress { &*peer.domain_names } else { &[] };
+        if is_egress && !peer.nodes.is_null() {
+            let selector = selector(&peer.nodes)?;
             let selected = nodes.iter().filter(|node| selector.matches(&node.labels));
             peers.extend(selected.flat_map(|node| &node.addresses).copied().map(Peer::node));
         } else if domains.is_empty() {
@@ -100,63 +98,47 @@ fn read_rule(rule: &Value, side: &str, nodes: &[Arc<Machine>]) -> Result<Rule, S
             return Err("`domainNames` is only possible in rules that accept; use `networks`".to_owned());
         }
     }
-    Ok(Rule::new(action, Some(peers), read_protocols(&rule["protocols"])?))
+    Ok(Rule::new(action, Some(peers), read_protocols(&rule.protocols)?))
 }
 
-fn read_peers(peer: &Value) -> Result<Vec<Arc<Peer>>, String> {
-    let networks = items(&peer["networks"]);
-    if networks.is_empty() {
+fn read_peers(peer: &ClusterPeer) -> Result<Vec<Arc<Peer>>, String> {
+    if peer.networks.is_empty() {
         return Ok(vec![Peer::pods(read_pods(peer)?)]);
     }
-    networks.iter().map(|network| cidr(network).map(|block| Peer::block(block, []))).collect()
+    peer.networks.iter().map(|network| cidr(network).map(|block| Peer::block(block, []))).collect()
 }
 
-fn read_domain(name: &Value) -> Result<Arc<Peer>, String> {
+fn read_domain(Raw(name): &Raw) -> Result<Arc<Peer>, String> {
     domain_peer(name.as_str().ok_or_else(|| format!("{name} is not a domain name"))?)
 }
 
 /// Reads the fields `namespaces` and `pods` of a subject or peer.
-fn read_pods(value: &Value) -> Result<PodSelector, String> {
-    let (namespaces, pods) = (&value["namespaces"], &value["pods"]);
-    if !namespaces.is_null() {
-        return Ok(PodSelector {
-            scope: Scope::Selected(selector(namespaces)?),
-            pods: LabelSelector::default(),
-        });
+fn read_pods(peer: &ClusterPeer) -> Result<PodSelector, String> {
+    if !peer.namespaces.is_null() {
+        let scope = Scope::Selected(selector(&peer.namespaces)?);
+        return Ok(PodSelector { scope, pods: LabelSelector::default() });
     }
-    if pods.is_null() {
-        return Err("it has no known field".to_owned());
-    }
-    let scope = Scope::Selected(selector(&pods["namespaceSelector"])?);
-    Ok(PodSelector { scope, pods: selector(&pods["podSelector"])? })
+    let pods = peer.pods.0.as_ref().ok_or("it has no known field")?;
+    Ok(PodSelector { scope: Scope::Selected(selector(&pods.namespaces)?), pods: selector(&pods.pods)? })
 }
 
-fn read_protocols(value: &Value) -> Result<Ports, String> {
-    match items(value) {
-        [] => Ok(Ports::all()),
-        list => list.iter().map(read_protocol).collect(),
-    }
+fn read_protocols(list: &[Protocol]) -> Result<Ports, String> {
+    if list.is_empty() { Ok(Ports::all()) } else { list.iter().map(read_protocol).collect() }
 }
 
-fn read_protocol(value: &Value) -> Result<Ports, String> {
-    for (field, protocol) in [("tcp", proto::TCP), ("udp", proto::UDP), ("sctp", proto::SCTP)] {
-        if value[field].is_null() {
-            continue;
-        }
-        let destination = &value[field]["destinationPort"];
-        let (number, range) = (&destination["number"], &destination["range"]);
-        let range = match (destination, range) {
-            (Value::Null, _) => ALL_PORTS,
-            (_, Value::Null) => {
-                let port = port(number)?;
-                (port, port)
-            }
-            (_, range) => port_range(&range["start"], &range["end"])?,
+fn read_protocol(entry: &Protocol) -> Result<Ports, String> {
+    for (ports, protocol) in [(&entry.tcp, proto::TCP), (&entry.udp, proto::UDP), (&entry.sctp, proto::SCTP)]
+    {
+        let Some(ports) = &ports.0 else { continue };
+        let range = match &ports.destination.0 {
+            None => ALL_PORTS,
+            Some(Destination { range: Given(Some(range)), .. }) => port_range(&range.start, &range.end)?,
+            Some(Destination { number, .. }) => port_range(number, number)?,
         };
         return Ok(Traffic::range(protocol, range).into());
     }
-    match value["destinationNamedPort"].as_str() {
-        Some(name) if !name.is_empty() => Ok(Ports::named(name, None)),
-        _ => Err("`protocols` has an entry without a known field".to_owned()),
+    match entry.named_port.as_str() {
+        "" => Err("`protocols` has an entry without a known field".to_owned()),
+        name => Ok(Ports::named(name, None)),
     }
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use serde_json::Value;
 use skep_object::{LabelSelector, domain};
+use skep_views::raw::Raw;
 
 use crate::blocks::Block;
 use crate::peer::{self, Peer};
@@ -16,16 +17,11 @@ pub(crate) use cluster::cluster_network_policy;
 pub use cluster::selects_nodes;
 pub(crate) use network::network_policy;
 
-/// The entries of a list, which may be absent.
-fn items(value: &Value) -> &[Value] {
-    value.as_array().map(Vec::as_slice).unwrap_or_default()
-}
-
 fn selector(value: &Value) -> Result<LabelSelector, String> {
     peer::selector(value).ok_or_else(|| format!("{value} is not a label selector"))
 }
 
-fn cidr(value: &Value) -> Result<Block, String> {
+fn cidr(Raw(value): &Raw) -> Result<Block, String> {
     let block = value.as_str().and_then(Block::parse);
     block.ok_or_else(|| format!("{value} is not a network such as 192.0.2.0/24"))
 }

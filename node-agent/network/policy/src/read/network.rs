@@ -5,8 +5,10 @@ use std::sync::Arc;
 use serde_json::Value;
 use skep_abi::proto;
 use skep_object::Object;
+use skep_views::View as _;
 
-use super::{cidr, domain_peer, items, port, port_range, selector};
+use super::{cidr, domain_peer, port, port_range, selector};
+use crate::api::{Direction, NetworkPeer, NetworkPolicy, NetworkPort, NetworkRule};
 use crate::peer::{Peer, PodSelector, Scope};
 use crate::policy::{Action, Policy, Ports, Rule, Tier};
 use crate::traffic::{ALL_PORTS, PROTOCOLS, Traffic};
@@ -16,37 +18,36 @@ const DOMAINS: &str = "skep.dev/egress-domains";
 
 /// Reads a NetworkPolicy. Its pods are isolated even if none of its rules can be read.
 pub(crate) fn network_policy(object: &Object) -> Policy {
-    let (tree, meta) = (object.value(), object.meta());
-    let spec = &tree["spec"];
-    let mut policy = Policy::new(Tier::Network, object, &tree);
+    let (NetworkPolicy { api_version, metadata, spec }, meta) =
+        (NetworkPolicy::decode(object), object.meta());
+    let mut policy = Policy::new(Tier::Network, object, &api_version, &metadata);
     policy.subject.scope = Scope::Named(meta.namespace.clone());
-    let pods = selector(&spec["podSelector"]);
-    let types: Vec<&str> = items(&spec["policyTypes"]).iter().filter_map(Value::as_str).collect();
-    for (direction, side, kind) in [("ingress", "from", "Ingress"), ("egress", "to", "Egress")] {
-        let rules = items(&spec[direction]);
+    let pods = selector(&spec.pods);
+    for (direction, rules, kind) in
+        [(Direction::Ingress, &spec.ingress, "Ingress"), (Direction::Egress, &spec.egress, "Egress")]
+    {
         // Without types, it applies to ingress, and to egress if it has such rules.
-        let applies = match types.as_slice() {
-            [] => direction == "ingress" || !rules.is_empty(),
-            types => types.contains(&kind),
+        let applies = match &*spec.types {
+            [] => direction == Direction::Ingress || !rules.is_empty(),
+            types => types.iter().any(|one| one == kind),
         };
         if !applies {
             continue;
         }
         let mut readable = Vec::new();
         for (index, rule) in rules.iter().enumerate() {
-            let at = format!("spec.{direction}[{index}]");
-            readable.push(read_rule(&mut policy, rule, &at, side, &meta.namespace));
+            readable.push(read_rule(&mut policy, rule, direction, index, &meta.namespace));
         }
         if pods.is_err() {
             readable.clear();
         }
-        let rules = if direction == "ingress" { &mut policy.ingress } else { &mut policy.egress };
+        let rules = if direction == Direction::Ingress { &mut policy.ingress } else { &mut policy.egress };
         *rules = Some(readable);
     }
     match pods {
         Ok(pods) => {
             policy.subject.pods = pods;
-            add_domains(&mut policy, tree["metadata"]["annotations"][DOMAINS].as_str().unwrap_or_default());
+            add_domains(&mut policy, metadata.annotations.get(DOMAINS).unwrap_or_default());
         }
         Err(why) => policy.report(&format!(
             "it isolates all pods of its namespace and allows nothing, because of spec.podSelector: {why}"
@@ -85,12 +86,20 @@ fn read_domain(entry: &str) -> Result<Rule, String> {
     Ok(Rule::new(Action::Accept, Some(vec![domain_peer(name)?]), ports))
 }
 
-fn read_rule(policy: &mut Policy, rule: &Value, at: &str, side: &str, namespace: &str) -> Rule {
-    let (peers, ports) = (items(&rule[side]), items(&rule["ports"]));
+fn read_rule(
+    policy: &mut Policy,
+    rule: &NetworkRule,
+    direction: Direction,
+    index: usize,
+    namespace: &str,
+) -> Rule {
+    let (rules, side) = direction.fields();
+    let at = format!("spec.{rules}[{index}]");
+    let peers = if direction == Direction::Ingress { &*rule.from } else { &*rule.to };
     // An empty list matches everything, unlike one of which nothing can be read.
     let all_peers = peers.is_empty();
     let peers = readable(policy, peers, &format!("{at}.{side}"), |peer| read_peer(peer, namespace));
-    let ports = match ports {
+    let ports = match &*rule.ports {
         [] => Ports::all(),
         ports => readable(policy, ports, &format!("{at}.ports"), read_ports).into_iter().collect(),
     };
@@ -98,11 +107,11 @@ fn read_rule(policy: &mut Policy, rule: &Value, at: &str, side: &str, namespace:
 }
 
 /// The entries of a list that can be read; the others are reported.
-fn readable<T>(
+fn readable<E, T>(
     policy: &mut Policy,
-    list: &[Value],
+    list: &[E],
     at: &str,
-    read: impl Fn(&Value) -> Result<T, String>,
+    read: impl Fn(&E) -> Result<T, String>,
 ) -> Vec<T> {
     let mut entries = Vec::new();
     for (index, value) in list.iter().enumerate() {
@@ -114,12 +123,12 @@ fn readable<T>(
     entries
 }
 
-fn read_peer(peer: &Value, namespace: &str) -> Result<Arc<Peer>, String> {
-    let (block, namespaces, pods) = (&peer["ipBlock"], &peer["namespaceSelector"], &peer["podSelector"]);
-    if !block.is_null() {
-        let except = items(&block["except"]).iter().map(cidr).collect::<Result<Vec<_>, _>>()?;
-        return Ok(Peer::block(cidr(&block["cidr"])?, except));
+fn read_peer(peer: &NetworkPeer, namespace: &str) -> Result<Arc<Peer>, String> {
+    if let Some(block) = &peer.block.0 {
+        let except = block.except.iter().map(cidr).collect::<Result<Vec<_>, _>>()?;
+        return Ok(Peer::block(cidr(&block.cidr)?, except));
     }
+    let (namespaces, pods) = (&*peer.namespaces, &*peer.pods);
     let scope = match (namespaces, pods) {
         (Value::Null, Value::Null) => return Err("it has no known field".to_owned()),
         (Value::Null, _) => Scope::Named(namespace.into()),
@@ -128,18 +137,14 @@ fn read_peer(peer: &Value, namespace: &str) -> Result<Arc<Peer>, String> {
     Ok(Peer::pods(PodSelector { scope, pods: selector(pods)? }))
 }
 
-fn read_ports(value: &Value) -> Result<Ports, String> {
-    let name = value["protocol"].as_str();
+fn read_ports(ports: &NetworkPort) -> Result<Ports, String> {
+    let name = &*ports.protocol;
     let protocol =
-        proto::from_api(name).ok_or_else(|| format!("{} is none of TCP, UDP and SCTP", value["protocol"]))?;
-    let (first, last) = (&value["port"], &value["endPort"]);
-    let range = match (first, last) {
+        proto::from_api(name.as_str()).ok_or_else(|| format!("{name} is none of TCP, UDP and SCTP"))?;
+    let range = match (&*ports.first, &*ports.last) {
         (Value::Null, Value::Null) => ALL_PORTS,
         (Value::String(name), Value::Null) => return Ok(Ports::named(name, Some(protocol))),
-        (first, Value::Null) => {
-            let port = port(first)?;
-            (port, port)
-        }
+        (first, Value::Null) => port_range(first, first)?,
         (first, last) => port_range(first, last)?,
     };
     Ok(Traffic::range(protocol, range).into())

@@ -171,6 +171,23 @@ fn unreadable_parts_allow_nothing_and_are_reported() {
 }
 
 #[test]
+fn values_of_a_wrong_type_do_not_count_as_missing() {
+    for rule in [
+        json!({"from": [null]}),
+        json!({"from": ["all"]}),
+        json!({"from": [{"ipBlock": "10.0.0.0/8", "podSelector": {}}]}),
+        json!({"from": [{"ipBlock": {"cidr": "0.0.0.0/0", "except": [null]}}]}),
+        json!({"from": [{"namespaceSelector": {}, "podSelector": 1.5}]}),
+        json!({"ports": [{"port": 80.5}]}),
+        json!({"ports": [{"port": u64::MAX}]}),
+    ] {
+        let mut network = Network::new(&["x/a", "x/b"]);
+        assert_eq!(network.apply(&[("x", json!({"ingress": [rule]}))]).problems.len(), 1, "{rule}");
+        assert!(!network.connects("x/b", "x/a", TCP, 80), "{rule}");
+    }
+}
+
+#[test]
 fn pods_that_are_not_known_are_closed() {
     let mut network = with(&["x/a"], json!({"policyTypes": ["Egress"]}));
     network.cluster.local.push(LocalPod { ifindex: 9, pod: None, any_source: true });
