@@ -3,80 +3,223 @@
 use std::net::IpAddr;
 
 use ipnet::{IpNet, IpSubnets, Ipv4Subnets, Ipv6Subnets};
+use serde::Deserialize;
+use serde::de::IgnoredAny;
 use serde_json::Value as Json;
 
 use super::accept::COMMENT;
 use super::rule::{Chain, Condition, Field, Rule, Value, Verdict, condition, hook, network, word};
 use super::{ChainName, IpFamily, Rules, firewalld};
 
+#[derive(Deserialize)]
+struct Listing {
+    #[serde(default)]
+    nftables: Vec<Item>,
+}
+
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum Item {
+    /// Tables, sets and others have neither field.
+    Known { chain: Option<ListedChain>, rule: Option<Box<ListedRule>> },
+    /// A chain or rule in another form. It must not hide the other items.
+    Unknown(IgnoredAny),
+}
+
+#[derive(Deserialize)]
+struct ListedChain {
+    family: String,
+    table: String,
+    name: String,
+    hook: Option<String>,
+    policy: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct ListedRule {
+    family: String,
+    table: String,
+    chain: String,
+    #[serde(default)]
+    handle: u64,
+    comment: Option<String>,
+    /// See [`statement`].
+    #[serde(default)]
+    expr: Vec<Json>,
+}
+
+/// The statement `match`.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Match {
+    op: String,
+    left: Expression,
+    right: Expression,
+}
+
+/// The statement `vmap`, if its map has no name.
+#[derive(Deserialize)]
+struct VerdictMap {
+    key: Expression,
+    data: Elements,
+}
+
+#[derive(Deserialize)]
+struct Elements {
+    /// Each with its [`statement`].
+    set: Vec<(Expression, Json)>,
+}
+
+/// The statements `jump` and `goto`.
+#[derive(Deserialize)]
+struct Jump {
+    target: String,
+}
+
+/// The statements `dnat` and `snat`.
+#[derive(Deserialize)]
+struct Nat {
+    addr: Expression,
+}
+
+/// A property of a packet, or what it is compared with.
+#[derive(Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Expression {
+    Meta {
+        key: String,
+    },
+    Ct {
+        key: String,
+        dir: Option<String>,
+    },
+    Payload {
+        protocol: Option<String>,
+        field: Option<String>,
+        tunnel: Option<IgnoredAny>,
+    },
+    Exthdr(IgnoredAny),
+    Fib(Fib),
+    #[serde(rename = "&")]
+    And(Vec<Expression>),
+    Set(Vec<Expression>),
+    Range(Box<Expression>, Box<Expression>),
+    Prefix {
+        addr: String,
+        len: u8,
+    },
+    #[serde(untagged)]
+    Text(String),
+    #[serde(untagged)]
+    Number(u32),
+    #[serde(untagged)]
+    List(Vec<Expression>),
+    /// Anything else, also one of the above in another form.
+    #[serde(untagged)]
+    Unknown(IgnoredAny),
+}
+
+impl Default for Expression {
+    fn default() -> Self {
+        Self::Unknown(IgnoredAny)
+    }
+}
+
+/// A lookup in the routing tables.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Fib {
+    result: String,
+    flags: Vec<String>,
+}
+
 impl Rules {
     /// Adds the output of `nft -j list ruleset`.
     pub(super) fn add_nftables(&mut self, text: &str) {
-        let Ok(all) = serde_json::from_str::<Json>(text) else {
+        let Ok(Listing { nftables: items }) = serde_json::from_str(text) else {
             self.is_incomplete |= !text.is_empty();
             return;
         };
-        let table = |of: &Json| Some(format!("{} {}", of["family"].as_str()?, of["table"].as_str()?));
-        let items = || all["nftables"].as_array().into_iter().flatten();
-        for item in items() {
-            let (chain, rule) = (&item["chain"], &item["rule"]);
-            self.has_bridge_rules |= rule["family"] == "bridge";
-            let is_own = |rule: &Json| rule["chain"] == chain["name"] && table(rule) == table(chain);
-            if let Some((table, name)) = table(chain).zip(chain["name"].as_str())
-                && matches!(chain["hook"].as_str(), Some("ingress" | "egress"))
-                && (chain["policy"] == "drop" || items().any(|item| is_own(&item["rule"])))
-            {
-                self.of_interfaces.push(ChainName { table, chain: name.to_owned() });
+        for item in &items {
+            match item {
+                Item::Known { chain: Some(chain), .. } => self.add_chain(chain, &items),
+                Item::Known { rule: Some(rule), .. } => self.add_rule(rule),
+                Item::Known { .. } => {}
+                Item::Unknown(_) => self.is_incomplete = true,
             }
-            let family = [IpFamily::V4, IpFamily::V6].into_iter().find(|one| chain["family"] == one.name());
-            if let Some((table, name)) = table(chain).zip(chain["name"].as_str())
-                && (family.is_some() || chain["family"] == "inet")
-            {
-                let (hook, drops) = (chain["hook"].as_str().and_then(hook), chain["policy"] == "drop");
-                let chain = Chain { hook, family, drops, ..Chain::default() };
-                self.tables.entry(table).or_default().insert(name.to_owned(), chain);
+        }
+    }
+
+    fn add_chain(&mut self, listed: &ListedChain, items: &[Item]) {
+        let (table, name) = (format!("{} {}", listed.family, listed.table), listed.name.clone());
+        let drops = listed.policy.as_deref() == Some("drop");
+        let is_own = |rule: &ListedRule| {
+            (&rule.family, &rule.table, &rule.chain) == (&listed.family, &listed.table, &listed.name)
+        };
+        if matches!(listed.hook.as_deref(), Some("ingress" | "egress"))
+            && (drops
+                || items
+                    .iter()
+                    .any(|item| matches!(item, Item::Known { rule: Some(rule), .. } if is_own(rule))))
+        {
+            self.of_interfaces.push(ChainName { table: table.clone(), chain: name.clone() });
+        }
+        let family = [IpFamily::V4, IpFamily::V6].into_iter().find(|one| listed.family == one.name());
+        if family.is_some() || listed.family == "inet" {
+            let chain =
+                Chain { hook: listed.hook.as_deref().and_then(hook), family, drops, ..Chain::default() };
+            self.tables.entry(table).or_default().insert(name, chain);
+        }
+    }
+
+    fn add_rule(&mut self, rule: &ListedRule) {
+        self.has_bridge_rules |= rule.family == "bridge";
+        if let Some(chain) = self.chain_mut(&format!("{} {}", rule.family, rule.table), &rule.chain) {
+            if rule.expr.iter().filter_map(statement).any(|(name, _)| name == "xt") {
+                chain.with_modules.push(chain.rules.len());
             }
-            if let Some((table, name)) = table(rule).zip(rule["chain"].as_str())
-                && let Some(chain) = self.chain_mut(&table, name)
-            {
-                if rule["expr"].as_array().into_iter().flatten().any(|part| part.get("xt").is_some()) {
-                    chain.with_modules.push(chain.rules.len());
-                }
-                chain.handles.push(rule["handle"].as_u64().unwrap_or_default());
-                chain.rules.push(nftables_rules(rule));
-            }
+            chain.handles.push(rule.handle);
+            chain.rules.push(nftables_rules(rule));
         }
     }
 }
 
+/// The name and the arguments of a statement. It is no enum, since reports show the names of unknown ones, too.
+fn statement(part: &Json) -> Option<(&str, &Json)> {
+    part.as_object()?.iter().next().map(|(name, value)| (name.as_str(), value))
+}
+
 /// The rules for one nftables rule: one for each statement, and for each element of a verdict map.
-fn nftables_rules(rule: &Json) -> Vec<Rule> {
+fn nftables_rules(rule: &ListedRule) -> Vec<Rule> {
     let made = |conditions: &[Condition], verdict, shown: &str| {
         // Not "rule 2", which iptables would take for a position.
-        let own = if rule["comment"] == COMMENT || rule["chain"] == firewalld::CHAIN_OF_ENTRIES {
+        let own = if rule.comment.as_deref() == Some(COMMENT) || rule.chain == firewalld::CHAIN_OF_ENTRIES {
             format!(" ({COMMENT})")
         } else {
             String::new()
         };
-        let text = format!("rule with handle {} `{shown}`{own}", rule["handle"]);
+        let text = format!("rule with handle {} `{shown}`{own}", rule.handle);
         Rule { conditions: conditions.to_vec(), verdict, text }
     };
     let (mut rules, mut conditions) = (Vec::new(), Vec::new());
     // What the rule does if it ends without a verdict.
     let mut last = (Verdict::Act, "counter");
-    for part in rule["expr"].as_array().into_iter().flatten() {
-        let Some((name, value)) = part.as_object().and_then(|part| part.iter().next()) else { continue };
-        match name.as_str() {
-            "match" => conditions.extend(nftables_match(value)),
+    for (name, value) in rule.expr.iter().filter_map(statement) {
+        match name {
+            "match" => {
+                let Match { op, left, right } = Match::deserialize(value).unwrap_or_default();
+                conditions.extend(nftables_match(&op, &left, &right));
+            }
             "vmap" => {
-                let element = |element: &Json| {
-                    let key = serde_json::json!({"op": "==", "left": value["key"], "right": element[0]});
-                    let (name, target) = element[1].as_object()?.iter().next()?;
-                    let conditions = [&conditions[..], &nftables_match(&key)].concat();
+                let element = |key: &Expression, (value, verdict): &(Expression, Json)| {
+                    let (name, target) = statement(verdict)?;
+                    let conditions = [&conditions[..], &nftables_match("==", key, value)].concat();
                     Some(made(&conditions, nftables_verdict(name, target)?, name))
                 };
                 // Named maps are not evaluated.
-                let known = value["data"]["set"].as_array().and_then(|all| all.iter().map(element).collect());
+                let map = VerdictMap::deserialize(value).ok();
+                let known =
+                    map.and_then(|map| map.data.set.iter().map(|one| element(&map.key, one)).collect());
                 rules.extend(
                     known.unwrap_or_else(|| vec![made(&[Condition::UNKNOWN], Verdict::Unknown, name)]),
                 );
@@ -96,9 +239,9 @@ fn nftables_rules(rule: &Json) -> Vec<Rule> {
                 rules.push(made(&conditions, Verdict::Act, name));
                 conditions.push(Condition::UNKNOWN);
                 // It may be a verdict, as the target of an iptables module is.
-                last = match name.as_str() {
+                last = match name {
                     "limit" | "quota" | "flow" | "set" => last,
-                    "xt" if rule["table"] == "nat" => (Verdict::Translate(None), name),
+                    "xt" if rule.table == "nat" => (Verdict::Translate(None), name),
                     _ => (Verdict::Unknown, name),
                 };
             }
@@ -109,7 +252,7 @@ fn nftables_rules(rule: &Json) -> Vec<Rule> {
 }
 
 fn nftables_verdict(name: &str, value: &Json) -> Option<Verdict> {
-    let target = || value["target"].as_str().map(str::to_owned);
+    let target = || Jump::deserialize(value).ok().map(|jump| jump.target);
     match name {
         "accept" => Some(Verdict::Accept),
         "drop" | "reject" => Some(Verdict::Drop),
@@ -117,77 +260,98 @@ fn nftables_verdict(name: &str, value: &Json) -> Option<Verdict> {
         "jump" => target().map(Verdict::Jump),
         "goto" => target().map(Verdict::Goto),
         "masquerade" | "redirect" => Some(Verdict::Masquerade),
-        "dnat" | "snat" => Some(Verdict::Translate(nftables_network(&value["addr"]))),
+        "dnat" | "snat" => {
+            Some(Verdict::Translate(Nat::deserialize(value).ok().and_then(|nat| nftables_network(&nat.addr))))
+        }
         _ => None,
     }
 }
 
 /// The conditions of a match; a field of a header also requires that header.
-fn nftables_match(value: &Json) -> Vec<Condition> {
-    let (mut left, right) = (&value["left"], &value["right"]);
-    if left["&"][0]["meta"]["key"] == "mark" {
-        left = &left["&"][0];
+fn nftables_match(op: &str, mut left: &Expression, right: &Expression) -> Vec<Condition> {
+    if let Expression::And(operands) = left
+        && let Some(masked @ Expression::Meta { key }) = operands.first()
+        && key == "mark"
+    {
+        left = masked;
     }
-    if left["payload"].get("tunnel").is_some() {
-        return vec![Condition::UNKNOWN];
-    }
-    let negated = value["op"] == "!=";
-    let payload = |name: &str| left["payload"][name].as_str();
-    let header = match payload("protocol") {
-        Some("ip") => Some((Field::Family, "ipv4")),
-        Some("ip6") => Some((Field::Family, "ipv6")),
-        None if left.get("exthdr").is_some() => Some((Field::Family, "ipv6")),
-        // Headers that packets of all protocols may have.
-        None | Some("th" | "ether" | "vlan") => None,
-        Some(protocol) => Some((Field::Protocol, protocol)),
+    let header = match left {
+        Expression::Payload { tunnel: Some(_), .. } => return vec![Condition::UNKNOWN],
+        Expression::Payload { protocol: Some(protocol), .. } => match protocol.as_str() {
+            "ip" => Some((Field::Family, "ipv4")),
+            "ip6" => Some((Field::Family, "ipv6")),
+            // Headers that packets of all protocols may have.
+            "th" | "ether" | "vlan" => None,
+            protocol => Some((Field::Protocol, protocol)),
+        },
+        Expression::Exthdr(_) => Some((Field::Family, "ipv6")),
+        _ => None,
     };
     let mut conditions =
         Vec::from_iter(header.map(|(field, name)| condition(field, false, Some(vec![word(name)]))));
-    let field = match (
-        left["meta"]["key"].as_str(),
-        left["ct"]["key"].as_str(),
-        payload("protocol"),
-        payload("field"),
-    ) {
-        _ if !matches!(value["op"].as_str(), Some("==" | "!=" | "in")) => Field::Unknown,
-        (Some("nfproto"), ..) => Field::Family,
-        (Some("iifname" | "iif"), ..) => Field::Input,
-        (Some("oifname" | "oif"), ..) => Field::Output,
-        (Some("l4proto"), ..) | (_, _, Some("ip"), Some("protocol")) => Field::Protocol,
-        (Some("mark"), ..) | (_, Some("mark"), ..) => Field::Mark,
-        (_, Some("state"), ..) => Field::State,
-        (_, Some("status"), ..) if right == "dnat" || right == "snat" => Field::Translated,
-        (_, _, Some("ip" | "ip6"), Some("saddr")) => Field::Source,
-        (_, _, Some("ip" | "ip6"), Some("daddr")) => Field::Destination,
-        (_, _, Some(_), Some("dport")) => Field::Port,
-        (_, Some("proto-dst"), ..) if left["ct"]["dir"] == "original" => Field::Port,
-        _ if left["fib"] == serde_json::json!({"result": "type", "flags": ["daddr"]}) => {
-            Field::DestinationType
-        }
-        _ => Field::Unknown,
+    let field = if matches!(op, "==" | "!=" | "in") { nftables_field(left, right) } else { Field::Unknown };
+    let all = match right {
+        Expression::Set(all) | Expression::List(all) => all.as_slice(),
+        one => std::slice::from_ref(one),
     };
-    let all = right["set"].as_array().or_else(|| right.as_array());
-    let values = all.map_or(std::slice::from_ref(right), Vec::as_slice).iter().map(|one| match field {
+    let values = all.iter().map(|one| match field {
         Field::Source | Field::Destination => nftables_addresses(one),
         _ => nftables_value(field, one).map(|one| vec![one]),
     });
     let values = values.collect::<Option<Vec<_>>>().map(|all| all.concat());
-    conditions.push(condition(field, negated, values));
+    conditions.push(condition(field, op == "!=", values));
     conditions
 }
 
-fn nftables_network(value: &Json) -> Option<IpNet> {
-    match value.get("prefix") {
-        Some(prefix) => network(&format!("{}/{}", prefix["addr"].as_str()?, prefix["len"])),
-        None => network(value.as_str()?),
+/// What a match compares.
+fn nftables_field(left: &Expression, right: &Expression) -> Field {
+    match left {
+        Expression::Meta { key } => match key.as_str() {
+            "nfproto" => Field::Family,
+            "iifname" | "iif" => Field::Input,
+            "oifname" | "oif" => Field::Output,
+            "l4proto" => Field::Protocol,
+            "mark" => Field::Mark,
+            _ => Field::Unknown,
+        },
+        Expression::Ct { key, dir } => match (key.as_str(), right) {
+            ("mark", _) => Field::Mark,
+            ("state", _) => Field::State,
+            ("status", Expression::Text(status)) if status == "dnat" || status == "snat" => Field::Translated,
+            ("proto-dst", _) if dir.as_deref() == Some("original") => Field::Port,
+            _ => Field::Unknown,
+        },
+        Expression::Payload { protocol: Some(protocol), field: Some(field), .. } => {
+            match (protocol.as_str(), field.as_str()) {
+                ("ip", "protocol") => Field::Protocol,
+                ("ip" | "ip6", "saddr") => Field::Source,
+                ("ip" | "ip6", "daddr") => Field::Destination,
+                (_, "dport") => Field::Port,
+                _ => Field::Unknown,
+            }
+        }
+        Expression::Fib(Fib { result, flags }) if result == "type" && *flags == ["daddr"] => {
+            Field::DestinationType
+        }
+        _ => Field::Unknown,
+    }
+}
+
+fn nftables_network(value: &Expression) -> Option<IpNet> {
+    match value {
+        Expression::Prefix { addr, len } => network(&format!("{addr}/{len}")),
+        Expression::Text(text) => network(text),
+        _ => None,
     }
 }
 
 /// The networks of an address, a prefix or a range.
-fn nftables_addresses(value: &Json) -> Option<Vec<Value>> {
-    let Some(range) = value.get("range") else { return Some(vec![Value::Net(nftables_network(value)?)]) };
-    let end = |at: usize| range[at].as_str()?.parse::<IpAddr>().ok();
-    let networks: IpSubnets = match (end(0)?, end(1)?) {
+fn nftables_addresses(value: &Expression) -> Option<Vec<Value>> {
+    let Expression::Range(first, last) = value else {
+        return Some(vec![Value::Net(nftables_network(value)?)]);
+    };
+    let (Expression::Text(first), Expression::Text(last)) = (&**first, &**last) else { return None };
+    let networks: IpSubnets = match (first.parse().ok()?, last.parse().ok()?) {
         (IpAddr::V4(first), IpAddr::V4(last)) => Ipv4Subnets::new(first, last, 0).into(),
         (IpAddr::V6(first), IpAddr::V6(last)) => Ipv6Subnets::new(first, last, 0).into(),
         _ => return None,
@@ -195,15 +359,15 @@ fn nftables_addresses(value: &Json) -> Option<Vec<Value>> {
     Some(networks.map(Value::Net).collect())
 }
 
-fn nftables_value(field: Field, value: &Json) -> Option<Value> {
-    let number = |value: &Json| value.as_u64().and_then(|number| u32::try_from(number).ok());
-    if let Some(range) = value.get("range") {
-        return Some(Value::Range(number(&range[0])?, number(&range[1])?));
-    }
-    match (field, value.as_str()) {
-        (_, Some(text)) if text.starts_with('@') => None,
-        (Field::Port | Field::Mark, Some(_)) => None,
-        (_, Some(text)) => Some(word(text)),
-        (_, None) => number(value).map(|number| Value::Range(number, number)),
+fn nftables_value(field: Field, value: &Expression) -> Option<Value> {
+    match value {
+        Expression::Range(first, last) => match (&**first, &**last) {
+            (Expression::Number(first), Expression::Number(last)) => Some(Value::Range(*first, *last)),
+            _ => None,
+        },
+        Expression::Number(number) => Some(Value::Range(*number, *number)),
+        Expression::Text(text) if text.starts_with('@') || matches!(field, Field::Port | Field::Mark) => None,
+        Expression::Text(text) => Some(word(text)),
+        _ => None,
     }
 }

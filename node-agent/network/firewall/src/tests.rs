@@ -470,3 +470,13 @@ fn traffic_that_is_open_to_some_addresses_is_not_blocked() {
         assert_eq!(machine().forwarded().map(|flow| rules.explain_drop(&flow)), [None, None]);
     }
 }
+
+#[test]
+fn an_item_in_an_unknown_form_hides_no_other_rule() {
+    let rules = nftables(serde_json::json!([
+        {"chain": {"family": "ip", "table": "t", "name": "c", "hook": "input", "policy": "accept"}},
+        {"chain": {"family": "ip", "table": "t", "name": ["d"]}},
+        {"rule": {"family": "ip", "table": "t", "chain": "c", "handle": 4, "expr": [{"drop": null}]}},
+    ]));
+    assert!(rules.is_incomplete && rules.explain_drop(&dns()).unwrap().contains("rule with handle 4"));
+}
