@@ -2,6 +2,7 @@
 
 pub mod bandwidth;
 pub mod cluster_routes;
+mod cni;
 pub mod ipam;
 pub mod monitor;
 pub mod netns;
@@ -12,12 +13,14 @@ pub mod veth;
 
 use crate::bandwidth::Limits;
 use cluster_routes::ClusterRoutes;
+use cni::{Configuration, Request, ValidAttachment, plugin_of};
 use futures::future::BoxFuture;
 use ipam::{Ipam, MAIN_INTERFACE, Ranges, Record, valid_id, valid_ifname};
 use serde_json::{Value, json};
 use skep_base::cidr::IpNet;
 use skep_base::file::{self, Durability};
 use skep_macros::dyn_async;
+use skep_views::FromTree as _;
 use std::collections::{BTreeMap, HashSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
@@ -317,7 +320,7 @@ impl Network {
             failure(4, "only root may use this socket", "")
         } else {
             match serde_json::from_slice::<Value>(&text) {
-                Ok(r) => self.answer(&r).await,
+                Ok(r) => self.answer(&Request::from_tree(&r)).await,
                 Err(e) => failure(6, "cannot decode the request", &e.to_string()),
             }
         };
@@ -325,11 +328,10 @@ impl Network {
         s.shutdown().await
     }
 
-    async fn answer(&self, r: &Value) -> Value {
-        let text = |k: &str| r[k].as_str().unwrap_or_default();
-        let id = text("containerId");
-        let ifname = Some(text("ifname")).filter(|name| !name.is_empty()).unwrap_or(MAIN_INTERFACE);
-        match text("command") {
+    async fn answer(&self, r: &Request) -> Value {
+        let id = r.container_id.as_str();
+        let ifname = Some(&*r.ifname).filter(|name| !name.is_empty()).unwrap_or(MAIN_INTERFACE);
+        match &*r.command {
             "STATUS" => {
                 if self.ipam.lock().await.ranges().is_some() {
                     json!({"ok": null})
@@ -338,9 +340,9 @@ impl Network {
                 }
             }
             "GC" => {
-                let valid = r["config"]["cni.dev/valid-attachments"].as_array().into_iter().flatten();
-                let key = |a: &Value| Some((a["containerID"].as_str()?.into(), a["ifname"].as_str()?.into()));
-                let valid: HashSet<(String, String)> = valid.filter_map(key).collect();
+                let key = |a: &ValidAttachment| a.container_id.clone().zip(a.ifname.clone());
+                let valid: HashSet<(String, String)> =
+                    r.config.valid_attachments.iter().filter_map(key).collect();
                 self.remove_unless(|r| valid.contains(&(r.sandbox.clone(), r.ifname.clone()))).await;
                 json!({"ok": null})
             }
@@ -362,14 +364,10 @@ impl Network {
         }
     }
 
-    async fn add(&self, r: &Value, ifname: &str) -> io::Result<Value> {
-        let text = |k: &str| r[k].as_str().unwrap_or_default().to_owned();
-        let args: BTreeMap<String, String> = text("args")
-            .split(';')
-            .filter_map(|a| a.split_once('=').map(|(k, v)| (k.to_owned(), v.to_owned())))
-            .collect();
-        let arg = |k: &str| args.get(k).cloned().unwrap_or_default();
-        let sandbox = text("containerId");
+    async fn add(&self, r: &Request, ifname: &str) -> io::Result<Value> {
+        let args: BTreeMap<&str, &str> = r.args.split(';').filter_map(|a| a.split_once('=')).collect();
+        let arg = |k: &str| args.get(k).copied().unwrap_or_default().to_owned();
+        let sandbox = r.container_id.clone();
         let wanted = Record {
             format: 0,
             host_ifname: host_name(&sandbox, ifname),
@@ -377,7 +375,7 @@ impl Network {
             ip: Ipv4Addr::UNSPECIFIED,
             ip6: None,
             ifname: ifname.to_owned(),
-            netns: PathBuf::from(text("netns")),
+            netns: PathBuf::from(&r.netns),
             uid: arg("K8S_POD_UID"),
             namespace: arg("K8S_POD_NAMESPACE"),
             name: arg("K8S_POD_NAME"),
@@ -399,7 +397,7 @@ impl Network {
         };
         // Without the guard: a repair that waits for it would stop the network of all other pods.
         self.dataplane.wait_for_policies(pair.host_index).await.map_err(io::Error::other)?;
-        Ok(result(&record, &pair, r["config"]["cniVersion"].as_str().unwrap_or("1.0.0")))
+        Ok(result(&record, &pair, r.config.version.as_deref().unwrap_or("1.0.0")))
     }
 
     /// Creates the veth pair of a pod, which is not connected yet: no packet evades the pod's network policies.
@@ -482,7 +480,7 @@ fn install(c: &Config, plugin: &Path) -> io::Result<()> {
     let former = std::fs::read(&at).ok().and_then(|text| serde_json::from_slice::<Value>(&text).ok());
     let former = former.unwrap_or_default();
     let own = json!({"type": precedence::PLUGIN, "socket": c.socket, "spool": spool(&c.data_dir)});
-    let plugins: Vec<&Value> = std::iter::once(&own).chain(chained(&former, &c.bin_dir)).collect();
+    let plugins: Vec<Value> = std::iter::once(own).chain(chained(&former, &c.bin_dir)).collect();
     let list = json!({"cniVersion": "1.0.0", "name": "skep", "plugins": plugins});
     // Programs that watch the file would chain their plugin again.
     if list == former { Ok(()) } else { replace(&at, list.to_string().as_bytes(), 0o644) }
@@ -490,11 +488,14 @@ fn install(c: &Config, plugin: &Path) -> io::Result<()> {
 
 /// The plugins that other programs have chained to Skep's in its configuration, such as that of a service mesh: pods that start before the
 /// program has noticed that its plugin is gone would not be in the mesh.
-fn chained<'a>(former: &'a Value, bin_dir: &'a Path) -> impl Iterator<Item = &'a Value> {
-    let all = former["plugins"].as_array().into_iter().flatten();
-    let others = all.skip_while(|plugin| plugin["type"] != precedence::PLUGIN).skip(1);
+fn chained(former: &Value, bin_dir: &Path) -> Vec<Value> {
+    let all = Configuration::from_tree(former).plugins;
+    let others =
+        all.iter().skip_while(|plugin| plugin_of(plugin).as_deref() != Some(precedence::PLUGIN)).skip(1);
     // With a plugin that does not exist, no pod would start.
-    others.filter(move |plugin| plugin["type"].as_str().is_some_and(|name| bin_dir.join(name).is_file()))
+    let installed =
+        others.filter(|plugin| plugin_of(plugin).is_some_and(|name| bin_dir.join(&*name).is_file()));
+    installed.map(|plugin| plugin.0.clone()).collect()
 }
 
 /// Removes the CNI configuration, the plugin, its socket, and the allocations of pods that are gone. Returns the number of pods that

@@ -2,7 +2,9 @@
 //! `opts.go`, `loadFromConfDir`; `libcni.ConfFiles`). If a file sorts
 //! before Skep's, pods get another network.
 
+use crate::cni::{Configuration, plugin_of};
 use serde_json::Value;
+use skep_views::FromTree as _;
 use std::io;
 use std::path::Path;
 
@@ -28,7 +30,8 @@ pub fn conflicting_config(dir: &Path, files: &[ConfigFile]) -> Option<String> {
     if leads_to_skep(&config) {
         return None;
     }
-    let plugin = config["plugins"][0]["type"].as_str().or(config["type"].as_str());
+    let config = Configuration::from_tree(&config);
+    let plugin = config.plugins.first().and_then(|first| plugin_of(first)).or(config.plugin);
     let plugin = plugin.map_or_else(|| "no valid configuration".to_owned(), |name| format!("plugin {name}"));
     Some(format!(
         "containerd uses the CNI configuration {} ({plugin}), because its name sorts before {OWN}; remove that file, or rename it so \
