@@ -2,29 +2,17 @@
 
 pub(crate) use skep_agent_common::subnets::{parse_subnet, subnet};
 
-use serde_json::Value;
+use crate::node_details::NodeDetails;
 use skep_dataplane::{Ipv4Cidr, Ipv6Cidr};
-use skep_object::json::list;
-use std::collections::BTreeSet;
+use skep_views::{Condition, ConditionStatus, PodDetails};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
-/// All IP addresses of a Node object.
-pub(crate) fn of_node(node: &Value) -> BTreeSet<IpAddr> {
-    let all = node.pointer("/status/addresses").and_then(Value::as_array);
-    all.into_iter().flatten().filter_map(|address| address["address"].as_str()?.parse().ok()).collect()
-}
-
 /// The addresses that a CNI plugin has given to a pod. Those of a pod without a sandbox are outdated.
-pub(crate) fn of_pod(pod: &Value) -> Vec<IpAddr> {
-    let is_connected = |one: &Value| one["type"] == "PodReadyToStartContainers" && one["status"] == "True";
-    let counts =
-        pod["spec"]["hostNetwork"] != true && list(pod, "/status/conditions").iter().any(is_connected);
-    list(pod, "/status/podIPs")
-        .iter()
-        .filter(|_| counts)
-        .filter_map(|one| one["ip"].as_str()?.parse().ok())
-        .collect()
+pub(crate) fn of_pod(PodDetails { spec, status, .. }: &PodDetails) -> Vec<IpAddr> {
+    let connected = Condition::find(&status.conditions, "PodReadyToStartContainers", ConditionStatus::True);
+    let counts = !spec.host_network && connected.is_some();
+    status.pod_ips.iter().filter(|_| counts).filter_map(|one| one.ip.parse().ok()).collect()
 }
 
 /// IP addresses of the node. The IPv4 address is used wherever IPv6 is not required.
@@ -38,8 +26,8 @@ pub(crate) struct NodeIps {
 
 impl NodeIps {
     /// The addresses that a Node object reports for traffic within the cluster; `None` without an IPv4 address.
-    pub(crate) fn of_node(node: &Value) -> Option<Self> {
-        let all = skep_object::node_addresses::of(node);
+    pub(crate) fn of_node(node: &NodeDetails) -> Option<Self> {
+        let all = node.ips_in_cluster();
         let v4 = all.iter().find_map(|ip| if let IpAddr::V4(ip) = ip { Some(*ip) } else { None })?;
         let v6 = all.iter().find_map(|ip| if let IpAddr::V6(ip) = ip { Some(*ip) } else { None });
         Some(Self { v4, v6 })
@@ -100,13 +88,14 @@ mod tests {
     use super::*;
     use serde_json::json;
     use skep_base::cidr::IpNet;
+    use skep_views::FromTree as _;
 
     #[test]
     fn only_pods_with_a_sandbox_of_their_own_have_addresses() {
         let count = |on_host: bool, sandbox: &str| {
             let conditions = json!([{"type": "PodReadyToStartContainers", "status": sandbox}]);
             let status = json!({"conditions": conditions, "podIPs": [{"ip": "10.0.0.5"}, {"ip": "fd00::5"}]});
-            of_pod(&json!({"spec": {"hostNetwork": on_host}, "status": status})).len()
+            of_pod(&PodDetails::from_tree(&json!({"spec": {"hostNetwork": on_host}, "status": status}))).len()
         };
         assert_eq!([count(false, "True"), count(true, "True"), count(false, "False")], [2, 0, 0]);
     }

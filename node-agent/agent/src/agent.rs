@@ -9,6 +9,7 @@ use crate::exclusion::Exclusion;
 use crate::firewall::{Firewall, RequiredTraffic};
 use crate::flags::Flags;
 use crate::gateway;
+use crate::node_details::NodeDetails;
 use crate::pod_interfaces::PodInterfaces;
 use crate::policies::{self, DOMAIN_FILE, DomainSettings, Policies};
 use crate::proxy_health::ProxyHealth;
@@ -31,6 +32,7 @@ use skep_network::{Config as NetworkConfig, Network};
 use skep_pods::cgroup::Cgroups;
 use skep_traffic::connections::{self as traffic, Traffic};
 use skep_traffic::requests::{self, RequestMetrics};
+use skep_views::View as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -400,7 +402,7 @@ async fn node_addresses(nodes: &Informer, name: &str) -> anyhow::Result<NodeIps>
     let mut has_warned = false;
     loop {
         if let Some(node) = nodes.get("", name)
-            && let Some(found) = NodeIps::of_node(&node.value())
+            && let Some(found) = NodeIps::of_node(&NodeDetails::decode(&node))
         {
             return Ok(found);
         }
@@ -476,7 +478,7 @@ async fn follow_range(network: Network, nodes: Informer, name: String) {
     nodes.synced().await;
     let mut has_warned = false;
     loop {
-        if let Some(ranges) = nodes.get("", &name).and_then(|node| own_ranges(&node.value())) {
+        if let Some(ranges) = nodes.get("", &name).and_then(|node| own_ranges(&NodeDetails::decode(&node))) {
             network.set_ranges(ranges).await;
             let installed = programs::companion("skep-cni")
                 .and_then(|plugin| network.install(&plugin).map_err(anyhow::Error::from));
@@ -504,8 +506,6 @@ async fn follow_range(network: Network, nodes: Informer, name: String) {
 }
 
 /// The pod CIDRs of a Node object.
-fn own_ranges(node: &serde_json::Value) -> Option<Ranges> {
-    let spec = &node["spec"];
-    let listed = spec["podCIDRs"].as_array().into_iter().flatten().filter_map(|range| range.as_str());
-    Ranges::of(listed).or_else(|| Ranges::of(spec["podCIDR"].as_str()))
+fn own_ranges(NodeDetails { spec, .. }: &NodeDetails) -> Option<Ranges> {
+    Ranges::of(spec.pod_cidrs.iter().map(|range| &**range)).or_else(|| Ranges::of([&*spec.pod_cidr]))
 }

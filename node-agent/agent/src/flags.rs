@@ -412,6 +412,8 @@ impl Flags {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::node_details::NodeDetails;
+    use skep_views::FromTree as _;
 
     #[test]
     fn released_flags_are_there_and_documented() {
@@ -452,8 +454,8 @@ mod tests {
         let dual = serde_json::json!({"status": {"addresses": [
             {"type": "Hostname", "address": "a"}, {"type": "InternalIP", "address": "fd00::1"},
             {"type": "InternalIP", "address": "10.0.0.1"}, {"type": "ExternalIP", "address": "192.0.2.1"}]}});
-        assert_eq!(NodeIps::of_node(&dual), "10.0.0.1,fd00::1".parse().ok());
-        assert_eq!(NodeIps::of_node(&serde_json::Value::Null), None);
+        assert_eq!(NodeIps::of_node(&NodeDetails::from_tree(&dual)), "10.0.0.1,fd00::1".parse().ok());
+        assert_eq!(NodeIps::of_node(&NodeDetails::default()), None);
     }
 
     #[test]

@@ -1,14 +1,15 @@
 //! The change between Skep's pod network and another CNI plugin, and the pods that are in the wrong one.
 
 use crate::agent::{Base, network_config, pod_networks};
+use crate::node_details::NodeDetails;
 use crate::status::Subject;
 use crate::{addresses, qdiscs, routes, tasks};
-use serde_json::{Value, json};
+use serde_json::json;
 use skep_client::{Collection, Patch, PodCidrs, WriteOptions};
 use skep_network::veth::Sources;
 use skep_network::{Network, precedence};
-use skep_object::json::list;
 use skep_settings::pod_network::NetworkMode;
+use skep_views::{PodDetails, View as _};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -62,12 +63,11 @@ pub(crate) async fn make_way(base: &Base) -> anyhow::Result<()> {
 pub(crate) async fn clear_former_condition(base: Base) {
     base.informers.node.synced().await;
     let name = base.flags.node_name.as_str();
-    let is_left =
-        |node: Value| list(&node, "/status/conditions").iter().any(|one| one["reason"] == "CalicoIsDown");
+    let is_left = |node: NodeDetails| node.status.conditions.iter().any(|one| one.reason == "CalicoIsDown");
     let patch = Patch::Strategic(
         json!({"status": {"conditions": [{"type": "NetworkUnavailable", "$patch": "delete"}]}}),
     );
-    while base.informers.node.get("", name).is_some_and(|node| is_left(node.value())) {
+    while base.informers.node.get("", name).is_some_and(|node| is_left(NodeDetails::decode(&node))) {
         let target = Collection::core("nodes").object(name).sub("status");
         if let Err(status) = base.client.patch(&target, &patch, &WriteOptions::default()).await {
             tracing::warn!(%status, "cannot remove the condition NetworkUnavailable; retrying");
@@ -104,7 +104,11 @@ pub(crate) async fn report_former_pods(base: Base, network: Network) {
 fn connected_pods(base: &Base) -> Vec<(String, String, Vec<IpAddr>)> {
     let pods = base.informers.pods.list().into_iter();
     let all = pods.map(|pod| {
-        (pod.meta().namespace.to_string(), pod.meta().name.to_string(), addresses::of_pod(&pod.value()))
+        (
+            pod.meta().namespace.to_string(),
+            pod.meta().name.to_string(),
+            addresses::of_pod(&PodDetails::decode(&pod)),
+        )
     });
     all.filter(|(.., ips)| !ips.is_empty()).collect()
 }

@@ -1,12 +1,14 @@
 //! Health check port of the Service proxy, with the same responses as kube-proxy: `/healthz` reports whether
 //! the Service maps follow the API and the node is not being deleted, `/livez` only the former.
 
+use crate::node_details::NodeDetails;
 use crate::plain_http::{self, Answer};
 use crate::status::{AgentStatus, Health, HealthEndpoint, Subject};
 use hyper::StatusCode;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use skep_client::Informer;
+use skep_views::View as _;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::time::Instant;
 
@@ -16,10 +18,9 @@ const TO_BE_DELETED: &str = "ToBeDeletedByClusterAutoscaler";
 const NEVER: &str = "0001-01-01T00:00:00Z";
 
 /// Whether load balancers may send traffic to a node.
-fn is_eligible(node: &Value) -> bool {
-    let taints = node["spec"]["taints"].as_array();
-    node["metadata"]["deletionTimestamp"].is_null()
-        && !taints.into_iter().flatten().any(|taint| taint["key"] == TO_BE_DELETED)
+fn is_eligible(node: &NodeDetails) -> bool {
+    node.metadata.deletion_timestamp.is_none()
+        && !node.spec.taints.iter().any(|taint| taint.key == TO_BE_DELETED)
 }
 
 /// Response to a request: whether it is a success, and the body. `eligible` is `None` for `/livez`.
@@ -58,7 +59,10 @@ impl ProxyHealth {
         let (endpoint, eligible) = match path {
             "/healthz" => {
                 let own = self.nodes.get("", &self.node);
-                (HealthEndpoint::Healthz, Some(own.is_some_and(|own| is_eligible(&own.value()))))
+                (
+                    HealthEndpoint::Healthz,
+                    Some(own.is_some_and(|own| is_eligible(&NodeDetails::decode(&own)))),
+                )
             }
             "/livez" => (HealthEndpoint::Livez, None),
             _ => return plain_http::not_found(),
@@ -87,9 +91,11 @@ impl ProxyHealth {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use skep_views::FromTree as _;
 
     #[test]
     fn deleted_node_is_not_eligible() {
+        let is_eligible = |node: &Value| is_eligible(&NodeDetails::from_tree(node));
         assert!(is_eligible(&json!({"metadata": {}, "spec": {"taints": [{"key": "other"}]}})));
         assert!(!is_eligible(&json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}})));
         let tainted =

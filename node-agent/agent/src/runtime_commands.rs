@@ -5,6 +5,7 @@ use clap::Parser;
 use futures::future::join_all;
 use serde_json::{Value, json};
 use skep_pods::cri::Runtime;
+use skep_views::{FromTree as _, Text, views};
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -58,12 +59,25 @@ impl Command {
     }
 }
 
+views! {
+    /// The configuration that a runtime reports.
+    struct Configuration {
+        cni: CniDirectories = "cni",
+    }
+
+    struct CniDirectories {
+        bin: Text = "binDir",
+        bins: Box<[Text]> = "binDirs",
+        conf: Text = "confDir",
+    }
+}
+
 /// Of the runtimes, only containerd reports its CNI directories. From 2.1 on it may have several for plugins.
 fn description(name: &str, version: &str, configuration: &Value) -> Value {
-    let cni = &configuration["cni"];
-    let dir = |value: &Value| value.as_str().filter(|dir| !dir.is_empty()).map(str::to_owned);
-    let bin = dir(&cni["binDir"]).or_else(|| dir(&cni["binDirs"][0]));
-    json!({"name": name, "version": version, "cni-bin-dir": bin, "cni-conf-dir": dir(&cni["confDir"])})
+    let cni = Configuration::from_tree(configuration).cni;
+    let dir = |dir: &Text| (!dir.is_empty()).then(|| dir.to_string());
+    let bin = dir(&cni.bin).or_else(|| dir(cni.bins.first()?));
+    json!({"name": name, "version": version, "cni-bin-dir": bin, "cni-conf-dir": dir(&cni.conf)})
 }
 
 #[cfg(test)]

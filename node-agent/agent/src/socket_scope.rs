@@ -10,6 +10,7 @@ use skep_client::Informer;
 use skep_dataplane::SocketScope;
 use skep_network::Network;
 use skep_pods::cgroup::Cgroups;
+use skep_views::{PodDetails, View as _};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -87,7 +88,8 @@ impl OwnNetwork {
         for pod in self.pods.list() {
             let meta = pod.meta();
             if self.network.sandbox(&meta.namespace, &meta.name).await.is_none() {
-                missing.insert(meta.uid.to_string(), !addresses::of_pod(&pod.value()).is_empty());
+                missing
+                    .insert(meta.uid.to_string(), !addresses::of_pod(&PodDetails::decode(&pod)).is_empty());
             }
         }
         missing

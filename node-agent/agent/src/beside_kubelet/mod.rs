@@ -10,6 +10,7 @@ use crate::addresses::NodeIps;
 use crate::agent::{Agent, Base, api_client, network_config, pod_networks};
 use crate::announce::Addresses;
 use crate::flags::Flags;
+use crate::node_details::NodeDetails;
 use crate::node_report::NodeReporter;
 use crate::plain_http::{self, Answer};
 use crate::role::{DaemonSet, Role};
@@ -22,6 +23,7 @@ use skep_network::veth::Sources;
 use skep_pods::api::Api;
 use skep_pods::server::AgentEndpoints;
 use skep_pods::workers::limiter;
+use skep_views::View as _;
 use std::sync::Arc;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -71,7 +73,8 @@ pub(crate) async fn run(
         move |request| token::refusal(&role_flags, request),
         move |path| respond(reporter.clone(), role, path),
     );
-    let reported = || NodeIps::of_node(&agent.informers.node.get("", &flags.node_name)?.value());
+    let reported =
+        || NodeIps::of_node(&NodeDetails::decode(&*agent.informers.node.get("", &flags.node_name)?));
     tokio::select! {
         () = server => Ok(()),
         new = node_address::replaced(agent.node_ip, reported), if flags.node_ip.is_none() => {

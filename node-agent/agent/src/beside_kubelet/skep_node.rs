@@ -4,8 +4,8 @@
 use crate::flags::Flags;
 use crate::plain_http;
 use crate::status::AgentStatus;
-use serde_json::Value;
 use skep_client::{Client, Collection, HttpClient};
+use skep_views::{Present, Text, View as _, views};
 use std::time::Duration;
 
 /// The field manager of what Skep's agent writes: the user agent of its API client.
@@ -14,6 +14,18 @@ const SKEP_AGENT: &str = "skep-agent";
 const PERIOD: Duration = Duration::from_secs(10);
 /// Delay before a failed request is repeated.
 const RETRY: Duration = Duration::from_secs(1);
+
+views! {
+    /// Who has written a Lease.
+    struct LeaseManagers: View {
+        all: Box<[Manager]> = "metadata" / "managedFields",
+    }
+
+    struct Manager {
+        name: Text = "manager",
+        renewal: Option<Present> = "fieldsV1" / "f:spec" / "f:renewTime",
+    }
+}
 
 /// Waits until the node has a kubelet. Until then this agent is ready, because its DaemonSet needs nothing more on this node.
 pub(super) async fn wait_for_kubelet(flags: &Flags, client: &HttpClient) {
@@ -46,7 +58,7 @@ async fn is_skep_node(client: &HttpClient, node: &str) -> bool {
     let mut has_warned = false;
     loop {
         match client.get(&leases.object(node)).await {
-            Ok(lease) => return is_renewed_by_skep(&lease.value()),
+            Ok(lease) => return is_renewed_by_skep(&LeaseManagers::decode(&lease)),
             Err(error) if !std::mem::replace(&mut has_warned, true) => {
                 tracing::warn!(
                     error = %error.message,
@@ -60,28 +72,27 @@ async fn is_skep_node(client: &HttpClient, node: &str) -> bool {
 }
 
 /// Whether Skep's agent was the last one to renew the lease of a node. The agent that runs the pods of a node does so every ten seconds.
-fn is_renewed_by_skep(lease: &Value) -> bool {
-    let entries = lease["metadata"]["managedFields"].as_array().into_iter().flatten();
-    let mut renewals = entries.filter(|entry| !entry["fieldsV1"]["f:spec"]["f:renewTime"].is_null());
-    renewals.any(|entry| entry["manager"] == SKEP_AGENT)
+fn is_renewed_by_skep(managers: &LeaseManagers) -> bool {
+    managers.all.iter().any(|manager| manager.renewal.is_some() && manager.name == SKEP_AGENT)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use serde_json::json;
+    use skep_views::FromTree as _;
 
     #[test]
     fn a_node_belongs_to_the_agent_that_renewed_its_lease_last() {
         let lease = |renews: &str, made: &str| {
-            json!({"metadata": {"managedFields": [
+            LeaseManagers::from_tree(&json!({"metadata": {"managedFields": [
                 {"manager": made, "operation": "Update", "fieldsV1": {"f:spec": {"f:holderIdentity": {}}}},
                 {"manager": renews, "operation": "Update", "fieldsV1": {"f:spec": {"f:renewTime": {}}}},
-            ]}})
+            ]}}))
         };
         assert!(is_renewed_by_skep(&lease("skep-agent", "skep-agent")));
         assert!(is_renewed_by_skep(&lease("skep-agent", "kubelet")), "the node had a kubelet before");
         assert!(!is_renewed_by_skep(&lease("kubelet", "skep-agent")), "a kubelet has taken the node over");
-        assert!(!is_renewed_by_skep(&json!({"metadata": {"name": "n1"}})));
+        assert!(!is_renewed_by_skep(&LeaseManagers::from_tree(&json!({"metadata": {"name": "n1"}}))));
     }
 }

@@ -1,6 +1,5 @@
 //! Pure: which routes go to which peer, and what is reported about the sessions.
 
-use crate::addresses::parse_subnet;
 use crate::announce::{ApiAddress, Served};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -130,12 +129,6 @@ impl Plan {
     }
 }
 
-/// The pod CIDRs of a Node object.
-pub(super) fn pod_cidrs(node: &Value) -> Vec<IpNet> {
-    let listed = node["spec"]["podCIDRs"].as_array().into_iter().flatten();
-    listed.filter_map(|cidr| parse_subnet(cidr.as_str()?)).collect()
-}
-
 /// A password in the Secret, without the line break that a file ends with.
 fn password(secret: &Value, key: &str) -> Result<Vec<u8>, String> {
     let name = format!("the Secret {PASSWORDS_NAMESPACE}/{PASSWORDS_NAME}");
@@ -176,11 +169,17 @@ fn routes(peer: &BgpPeer, destinations: &Destinations<'_>) -> Routes {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::node_details::NodeDetails;
     use serde_json::json;
     use skep_bgp::{Established, Failure};
     use skep_pools::Pool;
+    use skep_views::FromTree as _;
 
     const NOTHING: Destinations<'static> = Destinations { served: &[], api: &[], pods: &[] };
+
+    fn pod_cidrs(node: &Value) -> Vec<IpNet> {
+        NodeDetails::from_tree(node).pod_cidrs()
+    }
 
     fn peer(name: &str, mut spec: Value) -> Arc<BgpPeer> {
         (spec["address"], spec["peerAS"], spec["localAS"]) = (json!("192.0.2.1"), json!(1), json!(2));

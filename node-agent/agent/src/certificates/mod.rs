@@ -10,6 +10,7 @@ mod rotation;
 mod trust;
 
 use crate::flags::Flags;
+use crate::node_details::NodeDetails;
 use crate::tasks;
 use anyhow::Context as _;
 use files::Identity;
@@ -21,6 +22,7 @@ use skep_client::Informer;
 use skep_metrics::{Exposition, Kind as Metric};
 use skep_pods::clock::Clocks;
 use skep_pods::server::tls::{Paths, Tls};
+use skep_views::View as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -267,7 +269,7 @@ impl Certificates {
 
 /// The names and addresses that the Node object has now.
 fn names_of(nodes: &Informer, node: &str) -> Names {
-    nodes.get("", node).map(|node| Names::of_node(&node.value())).unwrap_or_default()
+    nodes.get("", node).map(|node| Names::of_node(&NodeDetails::decode(&node))).unwrap_or_default()
 }
 
 /// Waits until the Node object has other names or addresses than `known`.
@@ -293,6 +295,7 @@ mod tests {
     use super::*;
     use request::tests::Signer;
     use serde_json::json;
+    use skep_views::FromTree as _;
     use std::fs;
     use std::path::Path;
     use std::sync::atomic::Ordering;
@@ -324,7 +327,8 @@ mod tests {
     }
 
     fn names() -> Names {
-        Names::of_node(&json!({"status": {"addresses": [{"type": "InternalIP", "address": "10.0.0.1"}]}}))
+        let node = json!({"status": {"addresses": [{"type": "InternalIP", "address": "10.0.0.1"}]}});
+        Names::of_node(&NodeDetails::from_tree(&node))
     }
 
     #[tokio::test]

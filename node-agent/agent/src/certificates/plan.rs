@@ -1,8 +1,8 @@
 //! Decides which certificates a node needs and when to renew them. Pure functions.
 
+use crate::node_details::NodeDetails;
 use jiff::{SignedDuration, Timestamp};
 use rustls_pki_types::{CertificateDer, pem::PemObject};
-use serde_json::Value;
 use skep_base::Backoff;
 use skep_object::certificates::signers;
 use std::collections::BTreeSet;
@@ -37,14 +37,12 @@ impl Names {
     }
 
     /// The names and addresses of a Node object.
-    pub(crate) fn of_node(node: &Value) -> Self {
+    pub(crate) fn of_node(node: &NodeDetails) -> Self {
         const KINDS: [&str; 5] = ["Hostname", "InternalDNS", "ExternalDNS", "InternalIP", "ExternalIP"];
         let mut names = Self::default();
-        for address in node["status"]["addresses"].as_array().into_iter().flatten() {
-            if let (Some(kind), Some(text)) = (address["type"].as_str(), address["address"].as_str())
-                && KINDS.contains(&kind)
-            {
-                names.add(text);
+        for one in &node.status.addresses {
+            if KINDS.contains(&&*one.kind) && !one.address.is_empty() {
+                names.add(&one.address);
             }
         }
         names
@@ -195,6 +193,7 @@ pub(crate) fn remaining(expires: i64, now: Timestamp) -> SignedDuration {
 mod tests {
     use super::*;
     use serde_json::json;
+    use skep_views::FromTree as _;
 
     const DAY: i64 = 86_400;
 
@@ -244,15 +243,15 @@ mod tests {
     #[test]
     fn changed_node_address_renews_the_serving_certificate() {
         let node = |ip: &str| {
-            Names::of_node(&json!({"status": {"addresses": [
-                {"type": "InternalIP", "address": ip}, {"type": "Hostname", "address": "n1"}]}}))
+            Names::of_node(&NodeDetails::from_tree(&json!({"status": {"addresses": [
+                {"type": "InternalIP", "address": ip}, {"type": "Hostname", "address": "n1"}]}})))
         };
         let verdict =
             |names: Names| decide(Some(&certificate(0)), &Template::new(Kind::Serving, "n1", names), at(1));
         assert_eq!(verdict(node("10.0.0.1")), Decision::Keep);
         let Decision::Renew(why) = verdict(node("10.0.0.2")) else { panic!("kept") };
         assert!(why.contains("10.0.0.2"), "{why}");
-        assert_eq!(Names::of_node(&json!({})), Names::default());
+        assert_eq!(Names::of_node(&NodeDetails::default()), Names::default());
     }
 
     #[test]

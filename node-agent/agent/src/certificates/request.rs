@@ -8,9 +8,12 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair, PKCS_ECDSA_P256_SHA256, SanType};
 use serde_json::{Value, json};
 use skep_base::Backoff;
-use skep_client::{Client, Collection, WriteOptions};
+use skep_client::{Client, WriteOptions};
 use skep_macros::dyn_async;
 use skep_object::Status;
+use skep_views::certificates::SigningRequest;
+use skep_views::collections::CERTIFICATE_SIGNING_REQUESTS;
+use skep_views::{ConditionStatus, FromTree as _};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,19 +32,16 @@ pub(crate) trait Requests: Send + Sync + 'static {
     async fn get(&self, name: &str) -> Result<Value, Status>;
 }
 
-fn collection() -> Collection {
-    Collection::of("certificates.k8s.io", "v1", "certificatesigningrequests")
-}
-
 #[dyn_async]
 impl Requests for Arc<dyn Client> {
     async fn create(&self, body: Value) -> Result<Value, Status> {
-        let made = Client::create(&**self, &collection(), body, &WriteOptions::default()).await?;
+        let made =
+            Client::create(&**self, &CERTIFICATE_SIGNING_REQUESTS, body, &WriteOptions::default()).await?;
         Ok(made.value())
     }
 
     async fn get(&self, name: &str) -> Result<Value, Status> {
-        Ok(Client::get(&**self, &collection().object(name)).await?.value())
+        Ok(Client::get(&**self, &CERTIFICATE_SIGNING_REQUESTS.object(name)).await?.value())
     }
 }
 
@@ -54,18 +54,16 @@ enum RequestState {
 }
 
 fn state_of(request: &Value) -> RequestState {
-    let conditions = request["status"]["conditions"].as_array().into_iter().flatten();
-    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    for condition in conditions.filter(|condition| condition["status"] != "False") {
-        let how = match condition["type"].as_str() {
-            Some("Denied") => "denied",
-            Some("Failed") => "not signed",
+    let status = SigningRequest::from_tree(request).status;
+    for condition in status.conditions.iter().filter(|condition| condition.status != ConditionStatus::False) {
+        let how = match &*condition.kind {
+            "Denied" => "denied",
+            "Failed" => "not signed",
             _ => continue,
         };
-        let (reason, message) = (text(&condition["reason"]), text(&condition["message"]));
-        return RequestState::Refused(format!("{how} ({reason}): {message}"));
+        return RequestState::Refused(format!("{how} ({}): {}", condition.reason, condition.message));
     }
-    let certificate = request["status"]["certificate"].as_str().filter(|text| !text.is_empty());
+    let certificate = Some(&*status.certificate).filter(|text| !text.is_empty());
     let pem = certificate.and_then(|text| String::from_utf8(STANDARD.decode(text).ok()?).ok());
     pem.map_or(RequestState::Pending, RequestState::Certificate)
 }
@@ -103,7 +101,7 @@ pub(super) async fn obtain(requests: &dyn Requests, template: &Template) -> anyh
         },
     });
     let mut request = requests.create(body).await.map_err(|e| anyhow::anyhow!(e.message))?;
-    let name = request["metadata"]["name"].as_str().unwrap_or_default().to_owned();
+    let name = SigningRequest::from_tree(&request).metadata.name.to_string();
     let until = tokio::time::Instant::now() + TIMEOUT;
     let mut delays = POLL.delays();
     loop {
@@ -134,6 +132,7 @@ pub(super) async fn obtain(requests: &dyn Requests, template: &Template) -> anyh
 pub(super) mod tests {
     use super::super::plan::{Certificate, Kind, Names};
     use super::*;
+    use crate::node_details::NodeDetails;
     use parking_lot::Mutex;
     use rcgen::{CertificateSigningRequestParams, Issuer};
     use skep_object::Reason;
@@ -188,7 +187,7 @@ pub(super) mod tests {
         let signer = Signer::new(false);
         let node = json!({"status": {"addresses": [
             {"type": "InternalIP", "address": "10.0.0.1"}, {"type": "Hostname", "address": "n1"}]}});
-        let names = Names::of_node(&node);
+        let names = Names::of_node(&NodeDetails::from_tree(&node));
         let identity = obtain(&signer, &Template::new(Kind::Serving, "n1", names.clone())).await.unwrap();
         let certificate = Certificate::from_pem(identity.certificate.as_bytes()).unwrap();
         assert_eq!((certificate.common_name.as_str(), &certificate.names), ("system:node:n1", &names));

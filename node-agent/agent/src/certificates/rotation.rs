@@ -2,6 +2,7 @@
 
 use super::plan::{self, Kind, Names, Template};
 use super::{Certificates, files, trust};
+use crate::node_details::NodeDetails;
 use crate::tasks;
 use anyhow::{Context as _, ensure};
 use serde_json::json;
@@ -9,6 +10,7 @@ use skep_client::node_keys::{ANSWER, Request, Task};
 use skep_client::{Client, Collection, Config, Informer, KUBECONFIG_INTERVAL, Patch, WriteOptions};
 use skep_pods::server::tls::Tls;
 use skep_pods::volumes::Volumes;
+use skep_views::FromTree as _;
 use std::sync::Arc;
 
 const KINDS: [Kind; 3] = [Kind::Client, Kind::Serving, Kind::Dns];
@@ -52,7 +54,8 @@ impl Certificates {
                 let work = async {
                     let mut failures = 0;
                     while let Some(request) = &request
-                        && let Err(error) = rotation.complete(request, Names::of_node(&node())).await
+                        && let Err(error) =
+                            rotation.complete(request, Names::of_node(&NodeDetails::from_tree(&node()))).await
                     {
                         let pause = plan::URGENT_RETRY.delay(failures);
                         failures += 1;

@@ -1,6 +1,7 @@
 //! Asks the agents of other nodes whether their Service maps have reached a revision.
 
-use super::plan::{Answer, Node, SILENCE};
+use super::plan::{Answer, SILENCE, agent_of};
+use crate::node_details::NodeDetails;
 use crate::tasks;
 use bytes::Bytes;
 use futures::StreamExt as _;
@@ -10,6 +11,7 @@ use skep_client::compact::applied_path;
 use skep_client::net::collect;
 use skep_client::{Config, HttpClient};
 use skep_object::Object;
+use skep_views::View as _;
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -60,7 +62,7 @@ impl Agents {
     /// not answer.
     pub(super) async fn applied(&self, nodes: &[Arc<Object>], revision: u64) {
         let others = nodes.iter().filter(|node| *node.meta().name != *self.own);
-        let addresses = others.filter_map(|node| node.read::<Node>().ok()?.agent()).collect();
+        let addresses = others.filter_map(|node| agent_of(&NodeDetails::decode(node))).collect();
         let agents = futures::stream::iter(self.at(addresses));
         agents.for_each_concurrent(AT_ONCE, |agent| agent.applied(revision)).await;
     }

@@ -1,9 +1,9 @@
 //! What EndpointSlices, Node objects and answers of other agents mean for a pod that is being deleted. Pure functions.
 
-use serde::Deserialize;
+use crate::node_details::NodeDetails;
 use skep_object::well_known::SLICE_MANAGED_BY;
-use skep_views::EndpointSlice;
 use skep_views::endpoints::Endpoint;
+use skep_views::{Condition, ConditionStatus, EndpointSlice};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -43,60 +43,11 @@ pub(super) fn removal(slices: &[(u64, EndpointSlice)], uid: &str) -> Option<u64>
     (!is_used).then(|| slices.iter().map(|(revision, _)| *revision).max().unwrap_or(0))
 }
 
-/// The fields of a Node object that matter here.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-pub(super) struct Node {
-    status: NodeStatus,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct NodeStatus {
-    conditions: Option<Vec<Condition>>,
-    addresses: Option<Vec<Address>>,
-    daemon_endpoints: DaemonEndpoints,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct Condition {
-    r#type: String,
-    status: String,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct Address {
-    r#type: String,
-    address: String,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct DaemonEndpoints {
-    kubelet_endpoint: DaemonEndpoint,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct DaemonEndpoint {
-    #[serde(rename = "Port")]
-    port: u16,
-}
-
-impl Node {
-    /// The address of its agent; `None` if the node is not Ready.
-    pub(super) fn agent(&self) -> Option<SocketAddr> {
-        let mut conditions = self.status.conditions.iter().flatten();
-        if !conditions.any(|condition| condition.r#type == "Ready" && condition.status == "True") {
-            return None;
-        }
-        let all = self.status.addresses.iter().flatten().map(|one| (&*one.r#type, &*one.address));
-        let address = *skep_object::node_addresses::in_cluster(all).first()?;
-        let port = self.status.daemon_endpoints.kubelet_endpoint.port;
-        (port > 0).then_some(SocketAddr::new(address, port))
-    }
+/// The address of a node's agent; `None` if the node is not Ready.
+pub(super) fn agent_of(node: &NodeDetails) -> Option<SocketAddr> {
+    Condition::find(&node.status.conditions, "Ready", ConditionStatus::True)?;
+    let port = node.status.agent_port.filter(|port| *port > 0)?;
+    Some(SocketAddr::new(*node.ips_in_cluster().first()?, port))
 }
 
 /// Answer of another agent.
@@ -126,6 +77,7 @@ impl Answer {
 mod tests {
     use super::*;
     use serde_json::{Value, json};
+    use skep_views::FromTree as _;
 
     fn slice(revision: u64, endpoints: &[(&str, Value)]) -> (u64, EndpointSlice) {
         let endpoint = |(uid, conditions): &(&str, Value)| {
@@ -178,14 +130,14 @@ mod tests {
                 "conditions": [{"type": "DiskPressure", "status": "False"}, {"type": "Ready", "status": ready}],
                 "addresses": [{"type": "Hostname", "address": "n"}, {"type": "InternalIP", "address": address}],
                 "daemonEndpoints": {"kubeletEndpoint": {"Port": port}}}});
-            serde_json::from_value::<Node>(node).unwrap().agent()
+            agent_of(&NodeDetails::from_tree(&node))
         };
         assert_eq!(agent("True", 10250, "10.0.0.2"), Some("10.0.0.2:10250".parse().unwrap()));
         assert_eq!(agent("True", 10250, "fd00::2"), Some("[fd00::2]:10250".parse().unwrap()));
         assert_eq!(agent("Unknown", 10250, "10.0.0.2"), None);
         assert_eq!(agent("True", 0, "10.0.0.2"), None);
         assert_eq!(agent("True", 10250, "n"), None);
-        assert_eq!(serde_json::from_value::<Node>(json!({})).unwrap().agent(), None);
+        assert_eq!(agent_of(&NodeDetails::default()), None);
     }
 
     #[test]

@@ -4,11 +4,12 @@
 //! address of their IPv4 CIDR. Beside another CNI plugin, which may assign any address, the EndpointSlices tell where pods run, and the
 //! node's own address is probed for them.
 
+use crate::node_details::NodeDetails;
 use crate::routes::PodRanges;
 use skep_client::Change;
 use skep_dataplane::Network;
 use skep_object::Object;
-use skep_views::EndpointSlice;
+use skep_views::{EndpointSlice, View as _};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -63,7 +64,7 @@ impl Ranges {
         let Some(node) = &change.new else {
             return change.latest().and_then(|node| self.nodes.remove(&node.meta().name)).is_some();
         };
-        let addresses = skep_object::node_addresses::of(&node.value());
+        let addresses = NodeDetails::decode(node).ips_in_cluster();
         self.nodes.insert(node.meta().name.clone(), addresses.clone()) != Some(addresses)
     }
 

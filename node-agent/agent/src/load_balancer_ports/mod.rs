@@ -3,7 +3,7 @@
 
 mod plan;
 
-use crate::addresses;
+use crate::node_details::NodeDetails;
 use crate::services::Informers;
 use crate::trace::sockets::server;
 use plan::{PortStates, answers};
@@ -13,6 +13,7 @@ use skep_dataplane::Protocol;
 use skep_dataplane::hostports::{Pod, host_ports};
 use skep_object::Object;
 use skep_object::load_balancer::{PORTS, port_name, ports_of, read_ports, render_ports, uses_default};
+use skep_views::FromTree as _;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, read_to_string};
 use std::io::{BufRead, BufReader};
@@ -100,7 +101,7 @@ fn note(services: &mut WantedPorts, change: &Change) -> bool {
 
 /// The ports that programs on the node and host ports of its pods use.
 fn used_ports(node: &Value, informers: &Informers) -> BTreeSet<String> {
-    let node = addresses::of_node(node);
+    let node = NodeDetails::from_tree(node).ips().collect();
     let servers = tcp_servers().into_iter().map(|bound| (bound, "TCP"));
     let servers = servers.chain(udp_servers().into_iter().map(|bound| (bound, "UDP")));
     let servers = servers.filter(|(bound, _)| answers(bound.ip(), &node));

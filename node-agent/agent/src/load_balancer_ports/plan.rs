@@ -64,7 +64,9 @@ pub(super) fn answers(bound: IpAddr, node: &BTreeSet<IpAddr>) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::node_details::NodeDetails;
     use serde_json::json;
+    use skep_views::FromTree as _;
 
     fn ports(names: &[&str]) -> BTreeSet<String> {
         names.iter().map(|name| (*name).to_owned()).collect()
@@ -111,7 +113,7 @@ mod tests {
     fn servers_at_other_addresses_do_not_use_the_ports_of_the_node() {
         let node = json!({"status": {"addresses": [
             {"type": "Hostname", "address": "n"}, {"type": "InternalIP", "address": "192.0.2.1"}]}});
-        let node = crate::addresses::of_node(&node);
+        let node = NodeDetails::from_tree(&node).ips().collect();
         let answers = |bound: &str| answers(bound.parse().unwrap(), &node);
         assert!(answers("0.0.0.0") && answers("::") && answers("192.0.2.1"));
         assert!(!answers("127.0.0.53") && !answers("172.17.0.1"));

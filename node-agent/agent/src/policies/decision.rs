@@ -1,11 +1,13 @@
 //! Which policies decide about a connection of a pod on this node, found by compiling them one by one.
 
 use super::Policies;
-use serde_json::{Value, json};
+use serde_json::json;
 use skep_dataplane::PodAttachment;
 use skep_dataplane::trace::{PodConnection, Ruling, table_ruling};
 use skep_object::Object;
+use skep_policy::api::{ClusterPolicy, ClusterTier};
 use skep_policy::{Cluster, LocalPod, compile};
+use skep_views::View as _;
 use std::sync::Arc;
 
 /// The policies that decide about a connection, as `KIND NAMESPACE/NAME`.
@@ -93,7 +95,7 @@ impl Question<'_> {
     fn of_admins(&self, policies: &[Arc<Object>], namespace: &str) -> Option<Decision> {
         let deny_all = deny_all(namespace)?;
         let mut considered = Vec::new();
-        for policy in of_tier(policies, "Admin") {
+        for policy in of_tier(policies, ClusterTier::Admin) {
             considered.push(policy.clone());
             if self.ruling(&[], &considered) == Ruling::Deny {
                 return Some(Decision::Forbid(name("ClusterNetworkPolicy", policy)));
@@ -125,7 +127,7 @@ impl Question<'_> {
     /// The ClusterNetworkPolicy that denies a connection for which there are no other policies.
     fn of_baseline(&self, policies: &[Arc<Object>]) -> Option<Decision> {
         let mut considered = Vec::new();
-        for policy in of_tier(policies, "Baseline") {
+        for policy in of_tier(policies, ClusterTier::Baseline) {
             considered.push(policy.clone());
             if self.ruling(&[], &considered) == Ruling::Deny {
                 return Some(Decision::Forbid(name("ClusterNetworkPolicy", policy)));
@@ -140,12 +142,12 @@ fn name(kind: &str, policy: &Object) -> String {
 }
 
 /// The ClusterNetworkPolicies of a tier in the order in which they decide.
-fn of_tier<'a>(policies: &'a [Arc<Object>], tier: &str) -> Vec<&'a Arc<Object>> {
+fn of_tier(policies: &[Arc<Object>], tier: ClusterTier) -> Vec<&Arc<Object>> {
     let mut all: Vec<(i64, &Arc<Object>)> = Vec::new();
     for policy in policies {
-        let spec: Value = policy.value()["spec"].take();
-        if spec["tier"] == tier {
-            all.push((spec["priority"].as_i64().unwrap_or_default(), policy));
+        let spec = ClusterPolicy::decode(policy).spec;
+        if spec.tier == tier {
+            all.push((spec.priority, policy));
         }
     }
     all.sort_by(|(a, first), (b, second)| (a, &first.meta().name).cmp(&(b, &second.meta().name)));
@@ -165,6 +167,7 @@ fn deny_all(namespace: &str) -> Option<Arc<Object>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::Value;
     use skep_dataplane::Protocol;
     use skep_dataplane::trace::Direction;
     use skep_policy::{Labels, Pod};

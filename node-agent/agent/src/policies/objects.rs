@@ -3,6 +3,7 @@
 use serde_json::Value;
 use skep_object::{LabelSelector, Object};
 use skep_policy::Server;
+use skep_policy::api::{NetworkPeer, NetworkPolicy};
 use skep_views::service::Port;
 use skep_views::{EndpointSlice, View as _};
 use std::net::IpAddr;
@@ -21,13 +22,11 @@ pub(super) enum PeerScope {
 }
 
 /// Where a NetworkPolicy needs to know other pods.
-pub(super) fn peer_scopes(policy: &Value) -> Vec<PeerScope> {
-    let rules = |direction: &str| policy["spec"][direction].as_array().into_iter().flatten();
-    let mut ports = rules("egress").filter_map(|rule| rule["ports"].as_array()).flatten();
-    if ports.any(|port| port["port"].is_string()) {
+pub(super) fn peer_scopes(NetworkPolicy { spec, .. }: &NetworkPolicy) -> Vec<PeerScope> {
+    if spec.egress.iter().flat_map(|rule| rule.ports.iter()).any(|port| port.first.is_string()) {
         return vec![PeerScope::All];
     }
-    let scope = |peer: &Value| match (&peer["namespaceSelector"], &peer["podSelector"]) {
+    let scope = |peer: &NetworkPeer| match (&*peer.namespaces, &*peer.pods) {
         (Value::Null, Value::Null) => None,
         (Value::Null, _) => Some(PeerScope::Own),
         (namespaces, _) => {
@@ -39,8 +38,8 @@ pub(super) fn peer_scopes(policy: &Value) -> Vec<PeerScope> {
             )
         }
     };
-    let peers = rules("ingress").map(|rule| &rule["from"]).chain(rules("egress").map(|rule| &rule["to"]));
-    peers.filter_map(Value::as_array).flatten().filter_map(scope).collect()
+    let sources = spec.ingress.iter().flat_map(|rule| rule.from.iter());
+    sources.chain(spec.egress.iter().flat_map(|rule| rule.to.iter())).filter_map(scope).collect()
 }
 
 /// The DNS servers of an EndpointSlice that are processes of the node with these addresses, instead of pods with their own.
@@ -63,6 +62,7 @@ pub(super) fn dns_servers(slice: &Object, node: &[IpAddr]) -> Option<Vec<Server>
 mod tests {
     use super::*;
     use serde_json::json;
+    use skep_views::FromTree as _;
 
     #[test]
     fn other_pods_are_needed_only_for_selectors_and_named_ports() {
@@ -75,7 +75,11 @@ mod tests {
             (json!({"podSelector": {}, "ingress": [{}, {"from": [{"podSelector": {}}]}]}), true),
             (json!({"podSelector": {}, "egress": [{"to": [{"namespaceSelector": {}}]}]}), true),
         ] {
-            assert_eq!(!peer_scopes(&json!({"spec": spec})).is_empty(), expected, "{spec}");
+            assert_eq!(
+                !peer_scopes(&NetworkPolicy::from_tree(&json!({"spec": spec}))).is_empty(),
+                expected,
+                "{spec}"
+            );
         }
     }
 

@@ -8,8 +8,10 @@ use crate::optional::is_refusal;
 use skep_client::{Change, Collection, CollectionUpdate};
 use skep_dataplane::PodAttachment;
 use skep_object::{Object, Status};
+use skep_policy::api::NetworkPolicy;
 use skep_policy::{Cluster, DomainRules, Labels, LocalPod, Machine, PoliciesOfPods, Server, selects_nodes};
 use skep_reports::DomainWatch;
+use skep_views::View as _;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -151,7 +153,11 @@ impl State {
         let was_refused = self.failures.remove(&source).is_some_and(|status| is_refusal(&status));
         let differs = match source {
             Source::Policies => self.policies.apply(update, |object| {
-                Some(Policy { object: object.clone(), peers: peer_scopes(&object.value()), has_nodes: false })
+                Some(Policy {
+                    object: object.clone(),
+                    peers: peer_scopes(&NetworkPolicy::decode(object)),
+                    has_nodes: false,
+                })
             }),
             Source::ClusterPolicies => self.cluster_policies.apply(update, |object| {
                 Some(Policy {

@@ -1,33 +1,20 @@
 //! The service translation of a pod, from its annotations: whether addresses of Services are replaced in its sockets or in its packets.
 //! Pure: no clock or I/O.
 
-use serde::Deserialize;
 use skep_object::Object;
 use skep_reports::Mesh;
-use std::collections::BTreeMap;
+use skep_views::{TextMap, views};
 
 /// The annotation that decides, with one of these values.
 const ANNOTATION: &str = "skep.dev/service-translation";
 const PACKET: &str = "packet";
 const SOCKET: &str = "socket";
 
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct PodFields {
-    metadata: Metadata,
-    spec: Spec,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Metadata {
-    annotations: Option<BTreeMap<Box<str>, Box<str>>>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct Spec {
-    host_network: Option<bool>,
+views! {
+    struct PodFields: View {
+        annotations: TextMap = "metadata" / "annotations",
+        host_network: bool = "spec" / "hostNetwork",
+    }
 }
 
 /// Where addresses of Services are translated for a pod.
@@ -42,14 +29,13 @@ pub(super) struct Mode {
 impl Mode {
     /// Reads a Pod; `None` for one in the host's network, whose sockets are the node's.
     pub(super) fn of(pod: &Object) -> Option<Self> {
-        let PodFields { metadata, spec } = pod.read().ok()?;
-        let annotations = metadata.annotations.unwrap_or_default();
-        (spec.host_network != Some(true)).then(|| Self::decide(&annotations))
+        let PodFields { annotations, host_network } = pod.read().ok()?;
+        (!host_network).then(|| Self::decide(&annotations))
     }
 
-    fn decide(annotations: &BTreeMap<Box<str>, Box<str>>) -> Self {
-        let is_in_mesh = Mesh::of(|name| annotations.get(name).map(|value| &**value)).is_some();
-        match annotations.get(ANNOTATION).map(|value| &**value) {
+    fn decide(annotations: &TextMap) -> Self {
+        let is_in_mesh = Mesh::of(|name| annotations.get(name)).is_some();
+        match annotations.get(ANNOTATION) {
             None => Self { by_packet: is_in_mesh, problem: None },
             Some(PACKET) => Self { by_packet: true, problem: None },
             Some(SOCKET) => Self { by_packet: false, problem: None },

@@ -1,10 +1,11 @@
 //! Keeps `externalIPs` and the addresses in a status from taking the ports by which the cluster's machines are reached. Whoever may write a Service chooses these
 //! addresses, and this node would redirect the connections of its pods and programs to them.
 
-use crate::addresses;
+use crate::node_details::NodeDetails;
 use skep_client::Informer;
 use skep_dataplane::{PortSpec, ServiceSpec};
 use skep_object::load_balancer::{RESERVED, port_name};
+use skep_views::View as _;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -24,7 +25,8 @@ fn name(port: &PortSpec, number: u16) -> String {
 impl Machines {
     /// Those of all Node objects, of this node's interfaces, and the endpoints of `api`, the Service of the API servers.
     pub(super) fn find(nodes: &Informer, api: Option<&ServiceSpec>) -> Self {
-        let listed = nodes.list().into_iter().flat_map(|node| addresses::of_node(&node.value()));
+        let listed =
+            nodes.list().into_iter().flat_map(|node| Vec::from_iter(NodeDetails::decode(&node).ips()));
         let interfaces = nix::ifaddrs::getifaddrs().into_iter().flatten().filter_map(|one| one.address);
         let own = interfaces.filter_map(|address| {
             let v4 = address.as_sockaddr_in().map(|v4| IpAddr::from(v4.ip()));

@@ -7,6 +7,7 @@ use super::route::{self, PeerNode, Reachability, Route};
 use super::translation::{self, Target};
 use super::{Endpoint, Tracer, lasting, text};
 use crate::addresses::{NodeIps, subnet};
+use crate::node_details::NodeDetails;
 use crate::role::Role;
 use skep_dataplane::trace::{
     Client, Direction, DryRun, FirstPacket, LiveMaps, PodConnection, planned_backends,
@@ -15,6 +16,7 @@ use skep_dataplane::{PodAttachment, Protocol};
 use skep_object::Object;
 use skep_reports::{TraceReport, TraceStep};
 use skep_settings::pod_network::NetworkMode;
+use skep_views::View as _;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
@@ -247,7 +249,8 @@ impl Tracer {
         let nodes = self.informers.nodes.list();
         // Another plugin need not follow the pod CIDRs of the nodes.
         let has_address = |node: &Arc<Object>| {
-            NodeIps::of_node(&node.value()).is_some_and(|ips| ips.to_strings().contains(&to.to_string()))
+            NodeIps::of_node(&NodeDetails::decode(node))
+                .is_some_and(|ips| ips.to_strings().contains(&to.to_string()))
         };
         if self.flags.network_mode != NetworkMode::Skep && !nodes.iter().any(has_address) {
             let finding = format!("another CNI plugin decides the way to {to}");

@@ -2,10 +2,12 @@
 
 use super::{Tracer, text};
 use crate::addresses::NodeIps;
+use crate::node_details::NodeDetails;
 use skep_dataplane::Forwarding;
 use skep_dataplane::trace::{FirstPacket, LiveMaps};
 use skep_firewall::{Connection, Flow, Machine, Port, Rules, interface_of};
 use skep_reports::TraceStep;
+use skep_views::View as _;
 
 const STAGE: &str = "firewall";
 
@@ -56,7 +58,7 @@ impl Tracer {
 
     /// The step for the tunnel's own packets, if the firewall drops them.
     pub(super) fn tunnel_step(&self) -> Option<TraceStep> {
-        let address = NodeIps::of_node(&self.informers.node.list().first()?.value())?.v4;
+        let address = NodeIps::of_node(&NodeDetails::decode(self.informers.node.list().first()?))?.v4;
         let from_machines = &[Port { name: "the tunnel", protocol: "udp", port: self.flags.tunnel_port }];
         let (uplink, pods) = (&interface_of(address)?, self.flags.cluster_cidr.v4);
         let flows = Machine { uplink, address, pods, from_pods: &[], from_machines }.received();

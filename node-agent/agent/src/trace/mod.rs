@@ -33,6 +33,7 @@ use skep_dataplane::trace::{DryRun, LiveMaps};
 use skep_dataplane::{PodAttachment, Protocol};
 use skep_network::Network;
 use skep_reports::TraceReport;
+use skep_views::{PodDetails, View as _};
 use std::net::IpAddr;
 use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
@@ -118,9 +119,9 @@ impl Tracer {
         };
         let node = &self.flags.node_name;
         let pod = self.informers.pods.get(namespace, name);
-        let pod = pod.ok_or_else(|| format!("node {node} has no pod {namespace}/{name}"))?.value();
-        let ips = pod["status"]["podIPs"].as_array().into_iter().flatten();
-        let addresses: Vec<IpAddr> = ips.filter_map(|ip| ip["ip"].as_str()?.parse().ok()).collect();
+        let pod = pod.ok_or_else(|| format!("node {node} has no pod {namespace}/{name}"))?;
+        let ips = PodDetails::decode(&pod).status.pod_ips;
+        let addresses: Vec<IpAddr> = ips.iter().filter_map(|one| one.ip.parse().ok()).collect();
         if addresses.is_empty() {
             return Err(format!("pod {namespace}/{name} has no address yet"));
         }

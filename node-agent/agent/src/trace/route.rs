@@ -1,11 +1,13 @@
 //! Explains how packets get from this node to an address.
 
 use crate::addresses::parse_subnet;
+use crate::node_details::NodeDetails;
 use futures::TryStreamExt as _;
 use netlink_packet_route::route::{RouteAttribute, RouteType};
 use rtnetlink::RouteMessageBuilder;
 use serde_json::Value;
 use skep_reports::{Problem, TraceOutcome, TraceStep, UnreachablePeer};
+use skep_views::{ConditionStatus, FromTree as _};
 use skep_wireguard::key;
 use std::net::IpAddr;
 
@@ -65,27 +67,18 @@ pub(super) struct PeerNode {
 impl PeerNode {
     /// The node of this API object, if the address is its own or in its pod CIDR.
     pub(super) fn with_address(node: &Value, ip: IpAddr) -> Option<Self> {
-        let texts = |list: &Value, field: Option<&str>| -> Vec<String> {
-            let items = list.as_array().into_iter().flatten();
-            let text = |item: &Value| field.map_or(item, |field| &item[field]).as_str().map(str::to_owned);
-            items.filter_map(text).collect()
-        };
-        let mut ranges = texts(&node["spec"]["podCIDRs"], None);
-        ranges.extend(node["spec"]["podCIDR"].as_str().map(str::to_owned));
-        let is_in_range =
-            ranges.iter().filter_map(|range| parse_subnet(range)).any(|range| range.contains(&ip));
-        let addresses = texts(&node["status"]["addresses"], Some("address"));
-        if !is_in_range && !addresses.iter().any(|address| address.parse() == Ok(ip)) {
+        let details = NodeDetails::from_tree(node);
+        let mut ranges = details.pod_cidrs().into_iter().chain(parse_subnet(&details.spec.pod_cidr));
+        if !ranges.any(|range| range.contains(&ip)) && !details.ips().any(|own| own == ip) {
             return None;
         }
-        let conditions = node["status"]["conditions"].as_array();
-        let ready = conditions.into_iter().flatten().find(|condition| condition["type"] == "Ready");
-        let trouble = match ready {
-            Some(ready) if ready["status"] == "True" => None,
-            Some(ready) => Some(ready["message"].as_str().unwrap_or("no reason is given").to_owned()),
+        let trouble = match details.readiness() {
+            Some(ready) if ready.status == ConditionStatus::True => None,
+            Some(ready) if ready.message.is_empty() => Some("no reason is given".to_owned()),
+            Some(ready) => Some(ready.message.to_string()),
             None => Some("it has not reported its state yet".to_owned()),
         };
-        let name = node["metadata"]["name"].as_str().unwrap_or_default().to_owned();
+        let name = details.metadata.name.to_string();
         Some(Self { name, trouble, encrypts_only_pods: key::encrypts_only_pods(node) })
     }
 }

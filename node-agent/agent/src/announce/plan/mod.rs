@@ -3,13 +3,14 @@
 #[cfg(test)]
 mod tests;
 
+use crate::node_details::NodeDetails;
 use crate::uplink::Segment;
-use serde_json::Value;
 use skep_announce::{Interest, Link};
 use skep_dataplane::{ServiceSpec, ServiceView};
 use skep_object::Object;
 use skep_object::well_known::{EXCLUDE_FROM_LOAD_BALANCERS, SHUTTING_DOWN};
 use skep_pools::Pool;
+use skep_views::View as _;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -48,9 +49,10 @@ pub(super) fn served(view: &ServiceView, pools: &[Arc<Pool>], node: Option<&Obje
             }
         }
     }
-    let of_node = node.map_or(Interest::None, interest_of_node);
+    let details = node.map(NodeDetails::decode).unwrap_or_default();
+    let of_node = node.map_or(Interest::None, |node| interest_of_node(node, &details));
     // A cordoned node hands its addresses over, but a cluster whose nodes are all cordoned keeps them.
-    let is_cordoned = node.is_some_and(|node| node.value()["spec"]["unschedulable"] == true);
+    let is_cordoned = details.spec.unschedulable;
     let one = |(address, (pool, mut services)): (IpAddr, (&Arc<Pool>, Vec<&ServiceSpec>))| {
         services.dedup_by_key(|service| std::ptr::from_ref(*service));
         let is_selected = node.is_some_and(|node| pool.node_selector.matches(&node.meta().labels));
@@ -88,13 +90,8 @@ fn addresses_of(service: &ServiceSpec) -> impl Iterator<Item = IpAddr> {
     service.load_balancer_ips.iter().chain(&service.external_ips).copied()
 }
 
-fn interest_of_node(node: &Object) -> Interest {
-    let value = node.value();
-    let says_shutdown = |condition: &Value| {
-        condition["type"] == "Ready"
-            && condition["message"].as_str().is_some_and(|text| text.contains(SHUTTING_DOWN))
-    };
-    let is_shutting_down = value["status"]["conditions"].as_array().into_iter().flatten().any(says_shutdown);
+fn interest_of_node(node: &Object, details: &NodeDetails) -> Interest {
+    let is_shutting_down = details.readiness().is_some_and(|ready| ready.message.contains(SHUTTING_DOWN));
     if node.meta().labels.contains_key(EXCLUDE_FROM_LOAD_BALANCERS) {
         Interest::None
     } else if is_shutting_down {

@@ -1,7 +1,7 @@
 use super::*;
 use crate::addresses::parse_subnet;
 use Interest::{LastResort, Willing};
-use serde_json::json;
+use serde_json::{Value, json};
 use skep_dataplane::{Endpoint, PortSpec, Protocol};
 
 const NONE: Interest = Interest::None;

@@ -5,9 +5,12 @@
 //! `spec.podCIDRs` has one pod CIDR per family, and `spec.podCIDR` is the first of them.
 
 use crate::addresses::{parse_subnet, subnet};
+use crate::node_details::NodeDetails;
+use jiff::Timestamp;
 use serde_json::Value;
 use skep_base::cidr::IpNet;
 use skep_dataplane::TunnelSenders;
+use skep_views::FromTree as _;
 use skep_wireguard::{Key, key};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -54,8 +57,7 @@ pub(crate) struct Settings {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct NodeView {
     name: String,
-    /// When it was created, in RFC 3339 and UTC, so that the texts have the order of the times.
-    created: Option<String>,
+    created: Option<Timestamp>,
     ips: Vec<IpAddr>,
     pods: Vec<IpNet>,
     /// Port of its agent.
@@ -71,23 +73,17 @@ pub(crate) struct NodeView {
 impl NodeView {
     /// Reads a Node object.
     pub(crate) fn of(object: &Value) -> Self {
-        let spec = &object["spec"];
-        let list = |value: &Value| -> Vec<IpNet> {
-            let texts = value.as_array().map(Vec::as_slice).unwrap_or_default();
-            texts.iter().filter_map(|net| parse_subnet(net.as_str()?)).collect()
-        };
-        let mut pods = list(&spec["podCIDRs"]);
+        let node = NodeDetails::from_tree(object);
+        let mut pods = node.pod_cidrs();
         if pods.is_empty() {
-            pods.extend(spec["podCIDR"].as_str().and_then(parse_subnet));
+            pods.extend(parse_subnet(&node.spec.pod_cidr));
         }
-        let ips = skep_object::node_addresses::of(object);
-        let port = object["status"]["daemonEndpoints"]["kubeletEndpoint"]["Port"].as_u64();
         Self {
-            name: object["metadata"]["name"].as_str().unwrap_or_default().to_owned(),
-            created: object["metadata"]["creationTimestamp"].as_str().map(str::to_owned),
-            ips,
+            name: node.metadata.name.to_string(),
+            created: node.metadata.creation_timestamp,
+            ips: node.ips_in_cluster(),
             pods,
-            port: port.and_then(|port| port.try_into().ok()),
+            port: node.status.agent_port,
             key: Key::of(object),
             encrypts_only_pods: key::encrypts_only_pods(object),
             is_rotation_requested: key::is_requested(object),
@@ -311,9 +307,7 @@ pub(crate) fn plan(own: &str, nodes: &[NodeView], locals: &[LocalAddress], setti
         out.routes.extend(within_vpn(vpn, nodes).into_iter().map(|net| (net, NextHop::Unassigned)));
     }
     let mut sorted: Vec<&NodeView> = nodes.iter().collect();
-    sorted.sort_by_key(|node| {
-        (node.name != own, node.created.is_none(), node.created.as_deref(), node.name.as_str())
-    });
+    sorted.sort_by_key(|node| (node.name != own, node.created.is_none(), node.created, node.name.as_str()));
     let (mut taken, mut uses_host_routes) = (BTreeSet::new(), false);
     for &node in &sorted {
         for &net in &node.pods {
