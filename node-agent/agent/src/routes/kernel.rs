@@ -128,8 +128,7 @@ pub(super) async fn reconcile(
     uplink: Option<&str>,
     programs: impl AsyncFnOnce(Tunnel) -> Result<(), String>,
 ) -> Result<Reconciliation, Error> {
-    let (connection, handle, _) = rtnetlink::new_connection().map_err(Error::Socket)?;
-    tokio::spawn(connection);
+    let handle = skep_network::veth::open().map_err(Error::Socket)?;
     let (locals, uplink_mtu) = interfaces(&handle, uplink).await.map_err(Error::Read)?;
     let plan = plan(own, nodes, &locals, settings);
     let mut done = Reconciliation::default();
@@ -200,8 +199,7 @@ pub(super) async fn remove(cluster: &[IpNet]) -> Result<(), Error> {
 /// # Errors
 /// When the kernel refuses.
 pub(super) async fn remove_tunnel(name: &str) -> Result<(), Error> {
-    let (connection, handle, _) = rtnetlink::new_connection().map_err(Error::Socket)?;
-    tokio::spawn(connection);
+    let handle = skep_network::veth::open().map_err(Error::Socket)?;
     tunnel::remove(&handle, name).await.map_err(Error::RemoveTunnel)
 }
 
@@ -210,8 +208,7 @@ pub(super) async fn remove_tunnel(name: &str) -> Result<(), Error> {
 /// # Errors
 /// When reading from the kernel fails, or the first change that fails.
 pub(super) async fn remove_routes(cluster: &[IpNet], kept: &[IpNet]) -> Result<(), Error> {
-    let (connection, handle, _) = rtnetlink::new_connection().map_err(Error::Socket)?;
-    tokio::spawn(connection);
+    let handle = skep_network::veth::open().map_err(Error::Socket)?;
     // A network may have two routes, of different precedence.
     for _ in 0..2 {
         let found = existing_routes(&handle, cluster, &Tunnel::default()).await.map_err(Error::Read)?;

@@ -85,8 +85,7 @@ async fn follow_changes(
 /// When reading from the kernel fails.
 pub(crate) async fn find(settings: &Settings, former: &Uplinks) -> anyhow::Result<Uplinks> {
     // Requests need a socket without a subscription: netlink-proto mistakes a notification for a reply if their sequence numbers match.
-    let (connection, handle, _) = rtnetlink::new_connection()?;
-    tokio::spawn(connection);
+    let handle = skep_network::veth::open()?;
     Ok(choose(&read(&handle).await?, settings, former))
 }
 

@@ -99,7 +99,7 @@ fn set_ipv6(interface: &str, settings: &[(&str, &str)]) -> io::Result<()> {
 }
 
 /// Opens a netlink socket in the current namespace; its task ends with the handle.
-pub(crate) fn open() -> io::Result<Handle> {
+pub fn open() -> io::Result<Handle> {
     let (connection, handle, _) = new_connection()?;
     tokio::spawn(connection);
     Ok(handle)
