@@ -7,6 +7,7 @@ views! {
     pub struct Ingress: View {
         metadata: ObjectMeta = "metadata",
         spec: IngressSpec = "spec",
+        addresses: Box<[crate::service::Ingress]> = "status" / "loadBalancer" / "ingress",
     }
 
     /// The spec of an Ingress.

@@ -23,9 +23,11 @@ pub mod data;
 pub mod decode;
 pub mod devices;
 pub mod endpoints;
+mod event;
 pub mod ingress;
 mod metadata;
 pub mod node;
+pub mod node_details;
 pub mod pod;
 pub mod pod_details;
 pub mod raw;
@@ -34,6 +36,7 @@ pub mod storage;
 #[cfg(test)]
 mod tests;
 mod text;
+pub mod volume_details;
 pub mod workload;
 
 pub use condition::{Condition, ConditionStatus};
@@ -41,11 +44,13 @@ pub use data::{ConfigMap, Secret};
 pub use decode::Present;
 pub use devices::DeviceTaintRule;
 pub use endpoints::{EndpointSlice, SliceObject};
+pub use event::Event;
 pub use metadata::{Annotations, Header, Metadata, ObjectMeta, Reference};
 pub use node::{Lease, Node, NodeObject};
+pub use node_details::NodeDetails;
 pub use pod::{Availability, Pod, PodObject, PodPhase, PodTolerations};
 pub use pod_details::PodDetails;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, DeserializeSeed as _};
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 pub use service::{Service, ServiceObject};
@@ -57,6 +62,7 @@ pub use storage::{
     VolumeObject, VolumePhase,
 };
 pub use text::{Text, TextMap};
+pub use volume_details::VolumeDetails;
 pub use workload::{Job, JobObject, PodDisruptionBudget, Workload};
 
 /// Some fields of a kind, decoded.
@@ -92,6 +98,11 @@ impl<T: decode::Field + Default> FromTree for T {
     fn from_tree(tree: &Value) -> Self {
         decode::Mode::Lenient.decode(tree).unwrap_or_default()
     }
+}
+
+/// Decodes the items of a list that the API server has answered with.
+pub fn items<T: decode::Field>(list: &Value) -> Box<[T]> {
+    decode::Mode::Lenient.at(&["items"]).deserialize(list).ok().flatten().unwrap_or_default()
 }
 
 /// A version of an object together with its view, for code that needs the view's fields and the [`Meta`]. Clones share both.

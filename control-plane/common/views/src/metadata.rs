@@ -49,6 +49,13 @@ views! {
     }
 }
 
+impl ObjectMeta {
+    /// The owner that controls the object.
+    pub fn controller(&self) -> Option<&Reference> {
+        self.owner_references.iter().find(|owner| owner.controller)
+    }
+}
+
 impl Metadata {
     /// An annotation, whose key must be one of those that [`Annotations`] keeps.
     pub fn annotation(&self, key: &str) -> Option<&str> {

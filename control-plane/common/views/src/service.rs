@@ -79,6 +79,36 @@ impl Port {
     pub fn protocol(&self) -> &str {
         self.protocol.as_deref().unwrap_or("TCP")
     }
+
+    /// Its `targetPort`, if that is a name.
+    pub fn target_name(&self) -> Option<&str> {
+        match &self.target_port {
+            Some(TargetPort::Name(name)) => Some(name),
+            _ => None,
+        }
+    }
+}
+
+impl ServiceSpec {
+    /// Keys and values of the selector.
+    pub fn selector_labels(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.selector.iter().flat_map(TextMap::iter)
+    }
+
+    /// Whether there is a selector that is not empty.
+    pub fn has_selector(&self) -> bool {
+        self.selector_labels().next().is_some()
+    }
+
+    /// Whether there is a selector, and these labels match it.
+    pub fn matches(&self, labels: &TextMap) -> bool {
+        self.has_selector() && self.selector_labels().all(|(key, value)| labels.get(key) == Some(value))
+    }
+
+    /// The selector as kubectl and the API take it.
+    pub fn selector_text(&self) -> String {
+        Vec::from_iter(self.selector_labels().map(|(key, value)| format!("{key}={value}"))).join(",")
+    }
 }
 
 /// The port of the pods that a port of a Service leads to.

@@ -17,6 +17,11 @@ impl Text {
     pub fn as_str(&self) -> &str {
         &self.0
     }
+
+    /// The string, unless it is empty.
+    pub fn non_empty(&self) -> Option<&str> {
+        (!self.0.is_empty()).then_some(&self.0)
+    }
 }
 
 impl Deref for Text {
