@@ -5,12 +5,29 @@ use http::Method;
 use serde_json::Value;
 use skep_client::{Config, HttpClient, Overrides};
 use skep_settings::api_address::DIRECT_CONTEXT;
+use skep_views::decode::Field;
+use skep_views::{FromTree, NodeDetails, PodDetails};
 use std::net::SocketAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 /// The ConfigMap with the settings that all machines of the cluster share.
 pub const CLUSTER_SETTINGS: &str = "/api/v1/namespaces/kube-system/configmaps/skep-config";
+
+skep_views::views! {
+    /// What a server says about its own work.
+    pub struct ServerStatus {
+        /// A summary.
+        snapshots: Option<String> = "snapshots",
+        /// A summary, if there are manifests.
+        manifests: Option<String> = "manifests",
+        /// Whether the server leads, and has not yet tried its present manifests.
+        is_applying_manifests: bool = "applyingManifests",
+        problems: Box<[String]> = "problems",
+        /// In stored objects.
+        mistakes: Box<[String]> = "mistakes",
+    }
+}
 
 /// Why a call failed.
 #[derive(Debug, Clone)]
@@ -99,12 +116,39 @@ impl Api {
     }
 }
 
+/// Typed reads.
+impl Api {
+    /// Reads an object, or another answer in JSON.
+    pub fn read<T: FromTree>(&self, path: &str) -> Result<T, Refusal> {
+        Ok(T::from_tree(&self.get(path)?))
+    }
+
+    /// Reads the items of a list.
+    pub fn list<T: Field>(&self, path: &str) -> Result<Box<[T]>, Refusal> {
+        Ok(skep_views::items(&self.get(path)?))
+    }
+
+    /// Reads a node.
+    pub fn node(&self, name: &str) -> Result<NodeDetails, Refusal> {
+        self.read(&format!("/api/v1/nodes/{name}"))
+    }
+
+    /// Lists the pods of a node.
+    pub fn pods_on(&self, node: &str) -> Result<Box<[PodDetails]>, Refusal> {
+        self.list(&format!("/api/v1/pods?fieldSelector=spec.nodeName%3D{node}"))
+    }
+
+    /// Asks the server about its own work.
+    pub fn server_status(&self) -> Result<ServerStatus, Refusal> {
+        self.read("/skep/v1/status")
+    }
+}
+
 /// Checks whether a node is Ready; the error is the reason if it is not.
-pub fn readiness(node: &Value) -> Result<(), String> {
-    let mut conditions = node["status"]["conditions"].as_array().into_iter().flatten();
-    match conditions.find(|condition| condition["type"] == "Ready") {
-        Some(ready) if ready["status"] == "True" => Ok(()),
-        Some(ready) => Err(ready["message"].as_str().unwrap_or("no reason given").to_owned()),
+pub fn readiness(node: &NodeDetails) -> Result<(), String> {
+    match node.ready_condition() {
+        _ if node.is_ready() => Ok(()),
+        Some(ready) => Err(ready.message.non_empty().unwrap_or("no reason given").to_owned()),
         None => Err("its agent has not reported yet".to_owned()),
     }
 }

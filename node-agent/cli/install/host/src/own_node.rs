@@ -52,7 +52,7 @@ pub fn await_server(paths: &Paths) -> Result<Api> {
 /// Waits until a node is Ready, or [lacks only its plugin](pod_network::lacks_plugin). Returns whether it is Ready.
 pub fn wait_for_node(api: &Api, name: &str, settings: &Settings) -> Result<bool> {
     wait_unless_failing(&format!("node {name}"), units::OF_WORKER, || {
-        let why = match api.get(&format!("/api/v1/nodes/{name}")) {
+        let why = match api.node(name) {
             Ok(node) => match api::readiness(&node) {
                 Ok(()) => return Ok(true),
                 Err(why) if pod_network::lacks_plugin(&why, settings) => return Ok(false),

@@ -9,6 +9,7 @@ use skep_machine::{Paths, Settings};
 use skep_setup::bootstrap_token::Token;
 use skep_setup::join::{Target, discovery};
 use skep_setup::{init, join, token};
+use skep_views::ConfigMap;
 use std::time::{Duration, Instant};
 
 /// The settings for the keys of another program. Differences go to the container's log, because kind hides the output of `kubeadm`.
@@ -32,8 +33,8 @@ pub(super) fn leave_network(paths: &Paths) -> Result<()> {
     let client = own_node::await_server(paths)?;
     // Workers inherit the setting from there.
     api::wait("the settings of the cluster", own_node::TIMEOUT, || {
-        let map = client.get(api::CLUSTER_SETTINGS).map_err(|refusal| refusal.message)?;
-        if map["data"]["pod-network"] == "external" {
+        let map: ConfigMap = client.read(api::CLUSTER_SETTINGS).map_err(|refusal| refusal.message)?;
+        if map.data.get("pod-network") == Some("external") {
             Ok(())
         } else {
             Err("the server has not published them".to_owned())

@@ -3,8 +3,17 @@
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde_json::Value;
+use skep_views::{FromTree as _, Text};
 use std::fmt;
 use std::str::FromStr;
+
+skep_views::views! {
+    /// The header of a signature.
+    struct SignatureHeader {
+        algorithm: Text = "alg",
+        key_id: Text = "kid",
+    }
+}
 
 /// `ID.SECRET`.
 #[derive(Clone, PartialEq, Eq)]
@@ -54,8 +63,8 @@ impl Token {
         let Some((header, tag)) = signature.split_once("..") else { return false };
         let decoded = |text: &str| URL_SAFE_NO_PAD.decode(text).ok();
         let header_fields = decoded(header).and_then(|json| serde_json::from_slice::<Value>(&json).ok());
-        let Some(fields) = header_fields else { return false };
-        if fields["alg"] != "HS256" || fields["kid"] != self.id.as_str() {
+        let fields = SignatureHeader::from_tree(&header_fields.unwrap_or_default());
+        if fields.algorithm != "HS256" || fields.key_id != self.id.as_str() {
             return false;
         }
         let key = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, self.secret.as_bytes());

@@ -10,8 +10,8 @@ use skep_host::pod_network::has_started;
 use skep_host::record::{Record, read_versioned};
 use skep_host::terminal;
 use skep_machine::{Paths, Settings, files, hardening};
-use skep_object::json::{list, text};
 use skep_settings::{KEYS, Scope};
+use skep_views::{FromTree as _, PodDetails, Text};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -23,6 +23,16 @@ const FORMAT: u32 = 1;
 const POD_TIMEOUT: Duration = Duration::from_secs(60);
 /// The only setting of a server whose file is in a snapshot.
 const ENCRYPTION: &str = "encryption-provider-config";
+
+skep_views::views! {
+    /// What `skep-server restore` prints about a snapshot.
+    struct Summary {
+        /// The fields of [`Restored`] that come from the snapshot.
+        cluster: Value = "cluster",
+        time: Text = "time",
+        objects: u64 = "objects",
+    }
+}
 
 /// The cluster that was restored.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -76,17 +86,14 @@ pub fn restore(paths: &Paths, source: &str, flags: &Settings) -> Result<()> {
         let _ = std::fs::remove_file(&mark);
     }
     ensure!(output.status.success(), "{source} was not restored, see above");
-    let mut snapshot: Value =
+    let snapshot =
         serde_json::from_slice(&output.stdout).context("skep-server is of another version than skep")?;
-    let restored = Restored {
-        format: FORMAT,
-        source: source.to_owned(),
-        ..serde_json::from_value(snapshot["cluster"].take())?
-    };
+    let Summary { cluster, time, objects } = Summary::from_tree(&snapshot);
+    let restored = Restored { format: FORMAT, source: source.to_owned(), ..serde_json::from_value(cluster)? };
     files::replace(&paths.restored(), &serde_json::to_vec_pretty(&restored)?, 0o600)?;
     let _ = std::fs::remove_file(mark);
-    let time = snapshot["time"].as_str().unwrap_or_default().replace('T', " ");
-    eprintln!("The snapshot is from {time:.16} UTC, and has {} objects", snapshot["objects"]);
+    let time = time.replace('T', " ");
+    eprintln!("The snapshot is from {time:.16} UTC, and has {objects} objects");
     Ok(())
 }
 
@@ -179,11 +186,11 @@ impl Restored {
         let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
         // Containers on one host have the same boot ID, and so has a machine after `skep reset`.
         let restored = Timestamp::try_from(paths.restored().metadata()?.modified()?)?;
-        let is_new = |time: &str| is_between(time, restored, Timestamp::now());
+        let is_new = |time| is_between(time, restored, Timestamp::now());
         api::wait(&format!("node {name}"), skep_host::own_node::TIMEOUT, || {
-            let node = api.get(&format!("/api/v1/nodes/{name}")).map_err(|refusal| refusal.message)?;
-            let is_own = node["status"]["nodeInfo"]["bootID"] == boot.trim()
-                && list(&node, "/status/conditions").iter().any(|one| is_new(text(one, "lastHeartbeatTime")));
+            let node = api.node(name).map_err(|refusal| refusal.message)?;
+            let is_own = node.status.info.boot_id == boot.trim()
+                && node.status.conditions.iter().any(|one| is_new(one.last_heartbeat_time));
             if is_own {
                 has_started(&node, settings)
             } else {
@@ -191,13 +198,9 @@ impl Restored {
             }
         })?;
         let reported = api::wait("the status of pods", POD_TIMEOUT, || {
-            let pods = api
-                .get(&format!("/api/v1/pods?fieldSelector=spec.nodeName%3D{name}"))
-                .map_err(|refusal| refusal.message)?;
-            match list(&pods, "items").iter().find(|pod| !start_times(pod).all(is_new)) {
-                Some(pod) => {
-                    Err(format!("pod {} still has the status from the snapshot", text(pod, "/metadata/name")))
-                }
+            let pods = api.pods_on(name).map_err(|refusal| refusal.message)?;
+            match pods.iter().find(|pod| !start_times(pod).map(Some).all(is_new)) {
+                Some(pod) => Err(format!("pod {} still has the status from the snapshot", pod.metadata.name)),
                 None => Ok(()),
             }
         });
@@ -223,16 +226,15 @@ impl Restored {
 }
 
 /// When the containers started that a pod's status shows as running.
-fn start_times(pod: &Value) -> impl Iterator<Item = &str> {
-    let all = list(pod, "/status/initContainerStatuses").iter().chain(list(pod, "/status/containerStatuses"));
-    all.filter_map(|one| one["state"]["running"]["startedAt"].as_str())
+fn start_times(pod: &PodDetails) -> impl Iterator<Item = Timestamp> {
+    pod.container_statuses().filter_map(|one| one.state.running.as_ref()?.started_at)
 }
 
 /// Whether a time of the API, which has whole seconds, is after the restore. The clock of the snapshot's machine may have been ahead, and
 /// this machine's may have been set back since.
-fn is_between(time: &str, restored: Timestamp, now: Timestamp) -> bool {
+fn is_between(time: Option<Timestamp>, restored: Timestamp, now: Timestamp) -> bool {
     let seconds = restored.as_second()..=now.as_second();
-    now < restored || time.parse::<Timestamp>().is_ok_and(|time| seconds.contains(&time.as_second()))
+    now < restored || time.is_some_and(|time| seconds.contains(&time.as_second()))
 }
 
 #[cfg(test)]
@@ -330,7 +332,7 @@ mod tests {
     fn only_reports_after_the_restore_count() {
         let time = |seconds: &str| format!("2027-01-01T00:00:{seconds}Z");
         let is_new = |at: &str, now: &str| {
-            is_between(&time(at), time("10.5").parse().unwrap(), time(now).parse().unwrap())
+            is_between(time(at).parse().ok(), time("10.5").parse().unwrap(), time(now).parse().unwrap())
         };
         assert_eq!(
             ["09", "10", "20", "21", ""].map(|at| is_new(at, "20")),

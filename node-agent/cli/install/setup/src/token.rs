@@ -7,7 +7,7 @@ use clap::Subcommand;
 use http::Method;
 use jiff::{SignedDuration, Timestamp};
 use ring::rand::{SecureRandom, SystemRandom};
-use serde_json::{Value, json};
+use serde_json::json;
 use skep_host::api::{self, Api};
 use skep_host::record::Record;
 use skep_host::{api_address, terminal};
@@ -15,6 +15,7 @@ use skep_machine::settings::value::duration;
 use skep_machine::{Paths, Settings};
 use skep_object::well_known::BOOTSTRAP_TOKEN;
 use skep_streams::pin;
+use skep_views::Secret;
 
 /// Default lifetime of a token.
 const DEFAULT_TTL: SignedDuration = SignedDuration::from_hours(24);
@@ -187,9 +188,16 @@ fn letters(length: usize) -> Result<String> {
     Ok(text)
 }
 
+skep_views::views! {
+    struct SecretList {
+        items: Option<Box<[Secret]>> = "items",
+    }
+}
+
 fn list(api: &Api) -> Result<String> {
-    let answer = api.get(&format!("{SECRETS}?fieldSelector=type%3Dbootstrap.kubernetes.io%2Ftoken"))?;
-    let Some(items) = answer["items"].as_array() else { bail!("the server's answer has no items") };
+    let answer: SecretList =
+        api.read(&format!("{SECRETS}?fieldSelector=type%3Dbootstrap.kubernetes.io%2Ftoken"))?;
+    let Some(items) = &answer.items else { bail!("the server's answer has no items") };
     let mut text = format!("{:25}{:24}DESCRIPTION\n", "TOKEN", "EXPIRES");
     for secret in items {
         let field = |key: &str| field(secret, key).unwrap_or_default();
@@ -202,8 +210,8 @@ fn list(api: &Api) -> Result<String> {
     Ok(text)
 }
 
-fn field(secret: &Value, key: &str) -> Option<String> {
-    String::from_utf8(STANDARD.decode(secret["data"][key].as_str()?).ok()?).ok()
+fn field(secret: &Secret, key: &str) -> Option<String> {
+    String::from_utf8(STANDARD.decode(secret.data.get(key)?).ok()?).ok()
 }
 
 #[cfg(test)]

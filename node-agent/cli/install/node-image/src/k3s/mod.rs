@@ -122,9 +122,9 @@ pub(super) fn server(paths: &Paths, flags: &Flags) -> Result<()> {
 fn await_manifests(paths: &Paths) -> Result<()> {
     let server = api::administrator(paths)?;
     api::wait("the folder of manifests", Duration::from_secs(30), || {
-        let status = server.get("/skep/v1/status").map_err(|refusal| refusal.message)?;
-        match status["manifests"].as_str() {
-            Some(summary) if status["applyingManifests"] == true => Err(summary.to_owned()),
+        let status = server.server_status().map_err(|refusal| refusal.message)?;
+        match status.manifests {
+            Some(summary) if status.is_applying_manifests => Err(summary),
             _ => Ok(()),
         }
     })

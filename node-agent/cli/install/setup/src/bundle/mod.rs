@@ -7,12 +7,15 @@ use anyhow::{Context, Result};
 use flate2::{Compression, write::GzEncoder};
 use jiff::Timestamp;
 use secrets::redact;
+use serde::Serialize;
 use serde_json::{Value, json};
 use skep_check::Part;
 use skep_host::api::Api;
 use skep_host::programs::output;
 use skep_host::{entries, units};
 use skep_machine::{Paths, Settings, text};
+use skep_views::decode::Field;
+use skep_views::{ObjectMeta, Text};
 use std::fs::OpenOptions;
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
@@ -113,36 +116,44 @@ fn contents(paths: &Paths) -> Vec<(String, String)> {
     all
 }
 
+skep_views::views! {
+    /// A node or pod, whose parts are copied with all their fields.
+    struct Parts {
+        metadata: ObjectMeta = "metadata",
+        spec: Value = "spec",
+        status: Value = "status",
+    }
+
+    /// What the archive has of an Event.
+    #[derive(Serialize)]
+    struct Event {
+        at: Option<Text> = "lastTimestamp",
+        about: Value = "involvedObject",
+        reason: Option<Text> = "reason",
+        message: Option<Text> = "message",
+        count: Option<i64> = "count",
+    }
+}
+
 /// Nodes, pods and events. Only the status of pods, because their spec may contain passwords.
-fn objects(api: &Api) -> Vec<(&'static str, String)> {
-    let list = |path: &str, fields: fn(&Value) -> Value| match api.get(path) {
-        Ok(list) => {
-            let items = list["items"].as_array().into_iter().flatten();
-            items.map(|item| format!("{}\n", fields(item))).collect()
-        }
-        Err(refusal) => format!("{refusal}\n"),
+fn objects(api: &Api) -> [(&'static str, String); 3] {
+    let node =
+        |Parts { metadata, spec, status }| json!({"name": metadata.name, "spec": spec, "status": status});
+    let pod = |Parts { metadata, spec, status }| {
+        let ObjectMeta { namespace, name, .. } = metadata;
+        json!({"namespace": namespace, "name": name, "node": spec["nodeName"], "status": status})
     };
-    vec![
-        (
-            "cluster/nodes",
-            list(
-                "/api/v1/nodes",
-                |node| json!({"name": node["metadata"]["name"], "spec": node["spec"], "status": node["status"]}),
-            ),
-        ),
-        (
-            "cluster/pods",
-            list(
-                "/api/v1/pods",
-                |pod| json!({"namespace": pod["metadata"]["namespace"], "name": pod["metadata"]["name"], "node": pod["spec"]["nodeName"], "status": pod["status"]}),
-            ),
-        ),
-        (
-            "cluster/events",
-            list(
-                "/api/v1/events",
-                |event| json!({"at": event["lastTimestamp"], "about": event["involvedObject"], "reason": event["reason"], "message": event["message"], "count": event["count"]}),
-            ),
-        ),
+    [
+        ("cluster/nodes", lines(api, "/api/v1/nodes", node)),
+        ("cluster/pods", lines(api, "/api/v1/pods", pod)),
+        ("cluster/events", lines(api, "/api/v1/events", |event: Event| json!(event))),
     ]
+}
+
+/// A line of JSON for each item of a list.
+fn lines<T: Field>(api: &Api, path: &str, fields: impl Fn(T) -> Value) -> String {
+    match api.list(path) {
+        Ok(items) => items.into_iter().map(|item| format!("{}\n", fields(item))).collect(),
+        Err(refusal) => format!("{refusal}\n"),
+    }
 }

@@ -3,9 +3,11 @@
 use anyhow::{Context, Result};
 use base64::{Engine, engine::general_purpose::STANDARD};
 use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair, PKCS_ECDSA_P256_SHA256};
-use serde_json::{Value, json};
+use serde_json::json;
 use skep_client::node_keys::{MACHINE_ID, STILL_READY};
 use skep_host::api::{self, Api};
+use skep_views::certificates::SigningRequest;
+use skep_views::{FromTree as _, Header};
 use std::time::{Duration, Instant};
 
 const REQUESTS: &str = "/apis/certificates.k8s.io/v1/certificatesigningrequests";
@@ -16,19 +18,12 @@ const READY_LIMIT: Duration = Duration::from_secs(90);
 const READY_PAUSE: Duration = Duration::from_secs(5);
 
 /// The cluster's refusal of a request.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
 struct Denial {
     reason: String,
     message: String,
 }
-
-impl std::fmt::Display for Denial {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.message)
-    }
-}
-
-impl std::error::Error for Denial {}
 
 /// A certificate and its key, PEM.
 pub(super) struct Identity {
@@ -70,10 +65,11 @@ fn request(api: &Api, name: &str, machine: &str) -> Result<Identity> {
     });
     let created =
         api.create(REQUESTS, &object).context("the server rejects the request for the node's certificate")?;
-    let name = created["metadata"]["name"].as_str().context("the request has no name")?.to_owned();
+    let created = Header::from_tree(&created).metadata;
+    let name = created.name.non_empty().context("the request has no name")?;
     let certificate = api::wait("the node's certificate", Duration::from_secs(60), || {
-        match api.get(&format!("{REQUESTS}/{name}")) {
-            Ok(request) => issued(&request, &name),
+        match api.read(&format!("{REQUESTS}/{name}")) {
+            Ok(request) => issued(&request, name),
             Err(refusal) => Err(refusal.message),
         }
     })??;
@@ -81,21 +77,16 @@ fn request(api: &Api, name: &str, machine: &str) -> Result<Identity> {
 }
 
 /// The certificate in a request. The outer error says why there is none yet, the inner one why there will be none.
-fn issued(request: &Value, name: &str) -> Result<Result<String>, String> {
-    if let Some(encoded) = request["status"]["certificate"].as_str().filter(|text| !text.is_empty()) {
+fn issued(request: &SigningRequest, name: &str) -> Result<Result<String>, String> {
+    if let Some(encoded) = request.status.certificate.non_empty() {
         let pem = STANDARD.decode(encoded).ok().and_then(|bytes| String::from_utf8(bytes).ok());
         return Ok(pem.with_context(|| format!("the certificate in request {name} is damaged: try again")));
     }
-    let mut conditions = request["status"]["conditions"].as_array().into_iter().flatten();
-    let refused = conditions.find(|one| one["type"] == "Denied" || one["type"] == "Failed");
+    let refused = request.status.conditions.iter().find(|one| one.kind == "Denied" || one.kind == "Failed");
     if let Some(refused) = refused {
-        let why = refused["message"].as_str().unwrap_or("no reason given");
+        let why = refused.message.non_empty().unwrap_or("no reason given");
         let message = format!("the cluster denied the node's certificate (request {name}): {why}");
-        return Ok(Err(Denial {
-            reason: refused["reason"].as_str().unwrap_or_default().to_owned(),
-            message,
-        }
-        .into()));
+        return Ok(Err(Denial { reason: refused.reason.to_string(), message }.into()));
     }
     Err(format!("request {name} is not approved yet: approve it with `kubectl certificate approve {name}`"))
 }

@@ -12,10 +12,9 @@ use crate::init::{mark_control_plane, save_flags};
 use crate::system_files;
 use anyhow::{Context, Result, bail};
 use certificate::Identity;
-use serde_json::Value;
 use skep_check::Part;
 use skep_client::{Config, Credentials, release};
-use skep_host::api::{Api, CLUSTER_SETTINGS, readiness};
+use skep_host::api::{Api, CLUSTER_SETTINGS};
 use skep_host::own_node::{node_name, server_url};
 use skep_host::record::{Record, Role};
 use skep_host::{
@@ -23,6 +22,7 @@ use skep_host::{
 };
 use skep_machine::{Cluster, Node, Paths, Settings, files};
 use skep_object::well_known::REACH_PATH;
+use skep_views::NodeDetails;
 use std::collections::BTreeMap;
 use target::Contact;
 
@@ -259,7 +259,7 @@ struct Machine {
 
 /// Fails when another machine that is Ready has this node name.
 fn check_name_is_free(api: &Api, name: &str, machine: &Machine) -> Result<()> {
-    let node = match api.get(&format!("/api/v1/nodes/{name}")) {
+    let node = match api.node(name) {
         Ok(node) => node,
         Err(refusal) if refusal.code == 404 => return Ok(()),
         Err(refusal) => return Err(refusal).context(format!("cannot read node {name}")),
@@ -272,13 +272,13 @@ fn check_name_is_free(api: &Api, name: &str, machine: &Machine) -> Result<()> {
     Ok(())
 }
 
-fn is_taken(node: &Value, machine: &Machine) -> bool {
-    let info = &node["status"]["nodeInfo"];
+fn is_taken(node: &NodeDetails, machine: &Machine) -> bool {
+    let info = &node.status.info;
     // Without a UUID, nodes report their ID in its place.
-    let uuid = info["systemUUID"].as_str().filter(|uuid| !uuid.is_empty() && *uuid != machine.id);
+    let uuid = info.system_uuid.non_empty().filter(|uuid| *uuid != machine.id);
     let is_copy = !machine.uuid.is_empty() && uuid.is_some_and(|uuid| uuid != machine.uuid);
-    let same = !machine.id.is_empty() && info["machineID"] == machine.id.as_str() && !is_copy;
-    readiness(node).is_ok() && !same
+    let same = !machine.id.is_empty() && info.machine_id == machine.id.as_str() && !is_copy;
+    node.is_ready() && !same
 }
 
 #[cfg(test)]

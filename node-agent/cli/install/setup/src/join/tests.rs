@@ -2,6 +2,7 @@ use super::*;
 use crate::bootstrap_token::Token;
 use serde_json::json;
 use skep_streams::pin::Pin;
+use skep_views::FromTree as _;
 
 #[test]
 fn a_node_must_not_be_newer_than_its_server() {
@@ -17,7 +18,8 @@ fn a_node_must_not_be_newer_than_its_server() {
 fn only_the_same_machine_can_take_over_the_name_of_a_ready_node() {
     let node = |ready: &str, uuid: &str| {
         let info = json!({"machineID": "m1", "systemUUID": uuid});
-        json!({"status": {"conditions": [{"type": "Ready", "status": ready}], "nodeInfo": info}})
+        let status = json!({"conditions": [{"type": "Ready", "status": ready}], "nodeInfo": info});
+        NodeDetails::from_tree(&json!({"status": status}))
     };
     let machine = |id: &str, uuid: &str| Machine { id: id.to_owned(), uuid: uuid.to_owned() };
     for (id, uuid) in [("m2", "u1"), ("", "u1"), ("m1", "u2")] {

@@ -7,7 +7,6 @@ mod webhooks;
 use crate::volumes;
 use anyhow::{Result, bail};
 use jiff::{SignedDuration, Timestamp};
-use serde_json::Value;
 use skep_check::{Part, Problem, Severity};
 use skep_client::pod_cidrs;
 use skep_host::api::{Api, readiness};
@@ -16,12 +15,29 @@ use skep_host::record::{Record, Role};
 use skep_host::servers::{self, Server, member};
 use skep_host::{address, api_address, cluster_settings, kubeconfigs, pod_network, terminal, units};
 use skep_machine::{Node, Paths, Settings};
+use skep_views::{ConditionStatus, NodeDetails, Text};
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::path::Path;
 
 /// Certificates are renewed after two thirds of their lifetime. If one expires this soon, its renewal has failed.
 const RENEWAL_FAILED: SignedDuration = SignedDuration::from_hours(24 * 30);
+
+skep_views::views! {
+    /// The answer at `/version`.
+    struct Version {
+        git_version: Option<Text> = "gitVersion",
+    }
+
+    struct ComponentStatus {
+        conditions: Box<[ComponentCondition]> = "conditions",
+    }
+
+    struct ComponentCondition {
+        error: Option<Text> = "error",
+        message: Option<Text> = "message",
+    }
+}
 
 /// The state of a machine.
 #[derive(Debug, Default)]
@@ -100,7 +116,7 @@ fn inspect(paths: &Paths, record: &Record) -> Report {
         report.facts.extend(api_address::url(paths).map(|url| ("API", url)));
         match servers::list(paths, record) {
             Ok((api, servers)) => {
-                let store = api.get("/api/v1/componentstatuses/etcd-0");
+                let store = api.read("/api/v1/componentstatuses/etcd-0");
                 report.problems.extend(store.ok().as_ref().and_then(storage_problem));
                 report.problems.extend(volumes::absent(paths, &api, &node.name));
                 report.warnings.extend(webhooks::warnings(&|path| api.get(path)));
@@ -142,25 +158,23 @@ fn inspect(paths: &Paths, record: &Record) -> Report {
 
 /// Adds what this machine's server says about settings, snapshots and manifests. A server that does not answer is reported elsewhere.
 fn own_work(paths: &Paths, report: &mut Report) {
-    let Some(status) =
-        skep_host::api::administrator(paths).ok().and_then(|api| api.get("/skep/v1/status").ok())
+    let Some(status) = skep_host::api::administrator(paths).ok().and_then(|api| api.server_status().ok())
     else {
         return;
     };
     let settings = cluster_settings::Report::read(paths);
     report.problems.extend(settings.problems);
     report.warnings.extend(settings.warnings);
-    for (name, key) in [("Snapshot", "snapshots"), ("Objects", "manifests")] {
-        report.facts.extend(status[key].as_str().map(|summary| (name, summary.to_owned())));
-    }
-    report.problems.extend(skep_object::json::texts(&status, "problems").into_iter().map(str::to_owned));
-    report.warnings.extend(skep_object::json::texts(&status, "mistakes").into_iter().map(str::to_owned));
+    report.facts.extend(status.snapshots.map(|summary| ("Snapshot", summary)));
+    report.facts.extend(status.manifests.map(|summary| ("Objects", summary)));
+    report.problems.extend(status.problems);
+    report.warnings.extend(status.mistakes);
 }
 
 /// What the ComponentStatus of the store says about a full disk or the storage quota.
-fn storage_problem(store: &Value) -> Option<String> {
-    let condition = &store["conditions"][0];
-    let text = condition["error"].as_str().or(condition["message"].as_str())?;
+fn storage_problem(store: &ComponentStatus) -> Option<String> {
+    let condition = store.conditions.first()?;
+    let text = condition.error.as_deref().or(condition.message.as_deref())?;
     (text != "ok").then(|| text.to_owned())
 }
 
@@ -173,11 +187,11 @@ fn present_node(paths: &Paths, record: &Record) -> Node {
 }
 
 /// A problem if the machine has other addresses than the Node object.
-fn changed_address(machine: &Node, object: &Value) -> Option<String> {
-    let all = object["status"]["addresses"].as_array().into_iter().flatten();
+fn changed_address(machine: &Node, object: &NodeDetails) -> Option<String> {
     // A cloud may list the machine's address as an external one.
-    let ips = all.filter(|one| one["type"] == "InternalIP" || one["type"] == "ExternalIP");
-    let known: Vec<&str> = ips.filter_map(|one| one["address"].as_str()).collect();
+    let ips =
+        object.status.addresses.iter().filter(|one| one.kind == "InternalIP" || one.kind == "ExternalIP");
+    let known: Vec<&str> = ips.map(|one| &*one.address).collect();
     let is_known = |ip: &IpAddr| known.iter().any(|text| text.parse() == Ok(*ip));
     (!known.is_empty() && !machine.ips.iter().all(is_known)).then(|| {
         format!(
@@ -189,8 +203,8 @@ fn changed_address(machine: &Node, object: &Value) -> Option<String> {
 }
 
 fn cluster(paths: &Paths, api: &Api, record: &Record, machine: &Node, report: &mut Report) {
-    let version = match api.get("/version") {
-        Ok(version) => version["gitVersion"].as_str().unwrap_or("unknown version").to_owned(),
+    let version = match api.read("/version") {
+        Ok(Version { git_version }) => git_version.unwrap_or_else(|| "unknown version".into()),
         Err(refusal) => {
             report.facts.push(("Server", format!("{}, unreachable", record.server)));
             let at = record.server.trim_start_matches("https://");
@@ -207,7 +221,7 @@ fn cluster(paths: &Paths, api: &Api, record: &Record, machine: &Node, report: &m
     };
     report.facts.push(("Server", format!("{}, {version}", record.server)));
     let name = &record.node.name;
-    let node = match api.get(&format!("/api/v1/nodes/{name}")) {
+    let node = match api.node(name) {
         Ok(node) => node,
         Err(refusal) if refusal.code == 404 => {
             return report.problems.push(format!(
@@ -231,7 +245,7 @@ fn cluster(paths: &Paths, api: &Api, record: &Record, machine: &Node, report: &m
     }
     report.problems.extend(changed_address(machine, &node));
     // Other workers are not affected.
-    if (record.role == Role::Server || node["spec"]["podCIDR"].is_null())
+    if (record.role == Role::Server || node.spec.pod_cidr.is_empty())
         && let Ok(map) = api.get(&format!(
             "/api/v1/namespaces/{}/configmaps/{}",
             pod_cidrs::NAMESPACE,
@@ -240,17 +254,18 @@ fn cluster(paths: &Paths, api: &Api, record: &Record, machine: &Node, report: &m
     {
         report.problems.extend(pod_cidrs::shortage(&map).map(str::to_owned));
     }
-    if node["spec"]["unschedulable"] == true {
+    if node.spec.unschedulable {
         report.problems.push(format!(
             "the node is cordoned and gets no new pods: allow them with `kubectl uncordon {name}`"
         ));
     }
-    let conditions = node["status"]["conditions"].as_array().into_iter().flatten();
-    for condition in conditions.filter(|one| one["type"] != "Ready" && one["status"] == "True") {
-        let text = |key: &str| condition[key].as_str().unwrap_or_default().to_owned();
-        report.problems.push(format!("{}: {}", text("type"), text("message")));
-    }
-    let (count, warnings) = match api.get(&format!("/api/v1/pods?fieldSelector=spec.nodeName%3D{name}")) {
+    let pressures = node
+        .status
+        .conditions
+        .iter()
+        .filter(|one| one.kind != "Ready" && one.status == ConditionStatus::True);
+    report.problems.extend(pressures.map(|one| format!("{}: {}", one.kind, one.message)));
+    let (count, warnings) = match api.pods_on(name) {
         Ok(list) => {
             if !paths.machine_runtime().exists() {
                 let real = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
@@ -350,7 +365,8 @@ impl Report {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use serde_json::{Value, json};
+    use skep_views::FromTree as _;
 
     #[test]
     fn doubts_about_the_firewall_are_warnings() {
@@ -367,18 +383,24 @@ mod tests {
             let ips = ips.iter().map(|ip| ip.parse().unwrap()).collect();
             Node { name: "a".into(), ips }
         };
-        let object = json!({"status": {"addresses": [
+        let object = NodeDetails::from_tree(&json!({"status": {"addresses": [
             {"type": "Hostname", "address": "a"}, {"type": "InternalIP", "address": "192.0.2.1"},
-        ]}});
+        ]}}));
         assert_eq!(changed_address(&machine(&["192.0.2.1"]), &object), None);
-        assert_eq!(changed_address(&machine(&["192.0.2.1"]), &json!({})), None, "it has not registered yet");
+        assert_eq!(
+            changed_address(&machine(&["192.0.2.1"]), &NodeDetails::default()),
+            None,
+            "it has not registered yet"
+        );
         let text = changed_address(&machine(&["192.0.2.9"]), &object).unwrap();
         assert!(text.contains("192.0.2.9 now") && text.contains("use 192.0.2.1: run"), "{text}");
     }
 
     #[test]
     fn errors_and_warnings_of_the_store_are_problems() {
-        let problem = |condition: Value| storage_problem(&json!({"conditions": [condition]}));
+        let problem = |condition: Value| {
+            storage_problem(&ComponentStatus::from_tree(&json!({"conditions": [condition]})))
+        };
         assert_eq!(problem(json!({"status": "True", "message": "ok"})), None);
         assert_eq!(problem(json!({"status": "True", "message": "nearly full"})).unwrap(), "nearly full");
         assert_eq!(problem(json!({"status": "False", "error": "full"})).unwrap(), "full");

@@ -2,63 +2,104 @@
 
 use serde_json::Value;
 use skep_host::api::Refusal;
-use skep_object::json::{list, text};
 use skep_object::well_known::SERVICE_NAME;
 use skep_views::endpoints::Endpoint;
-use skep_views::{EndpointSlice, FromTree as _, Service};
-use std::collections::BTreeMap;
+use skep_views::{EndpointSlice, FromTree as _, Reference, Service, Text, items};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Reads a path of the API.
 type Get<'a> = &'a dyn Fn(&str) -> Result<Value, Refusal>;
 
-/// One warning for each such Service, with its configurations.
-pub(super) fn warnings(get: Get<'_>) -> Vec<String> {
-    find(get).unwrap_or_else(|refusal| vec![format!("the admission webhooks cannot be checked: {refusal}")])
+skep_views::strings! {
+    /// What happens to a request when its webhook does not answer.
+    enum FailurePolicy { Fail, Ignore }
 }
 
-fn find(get: Get<'_>) -> Result<Vec<String>, Refusal> {
-    // For each Service: its configurations, and whether they refuse requests without it.
-    let mut services = BTreeMap::<[String; 2], BTreeMap<String, bool>>::new();
-    for kind in ["mutatingwebhookconfiguration", "validatingwebhookconfiguration"] {
-        for config in list(&get(&format!("/apis/admissionregistration.k8s.io/v1/{kind}s"))?, "items") {
-            for webhook in list(config, "webhooks") {
-                let Some(service) = webhook["clientConfig"].get("service") else { continue };
-                let configs = services.entry(["namespace", "name"].map(|key| text(service, key).to_owned()));
-                let name = format!("{kind}/{}", text(config, "/metadata/name"));
-                *configs.or_default().entry(name).or_default() |= webhook["failurePolicy"] != "Ignore";
-            }
-        }
+skep_views::views! {
+    /// A mutating or validating webhook configuration.
+    struct Configuration {
+        name: Text = "metadata" / "name",
+        webhooks: Box<[Webhook]> = "webhooks",
     }
+
+    struct Webhook {
+        /// None if it is called by a URL.
+        service: Option<Reference> = "clientConfig" / "service",
+        failure_policy: FailurePolicy = "failurePolicy",
+    }
+}
+
+/// The webhooks that call a Service.
+#[derive(Default)]
+struct Callers {
+    /// Their configurations, as `KIND/NAME`.
+    configurations: BTreeSet<String>,
+    /// Whether one of them refuses requests without the Service.
+    refuses_requests: bool,
+}
+
+/// Why a Service cannot answer.
+#[derive(Debug, thiserror::Error)]
+enum Unavailable {
+    #[error("does not exist")]
+    Missing,
+    #[error("has no ready endpoint")]
+    NoReadyEndpoint,
+}
+
+/// One warning for each such Service, with its configurations.
+pub(super) fn warnings(get: Get<'_>) -> Vec<String> {
+    check_services(get)
+        .unwrap_or_else(|refusal| vec![format!("the admission webhooks cannot be checked: {refusal}")])
+}
+
+fn check_services(get: Get<'_>) -> Result<Vec<String>, Refusal> {
     let mut warnings = Vec::new();
-    for ([namespace, name], configs) in services {
-        let Some(trouble) = trouble(get, &namespace, &name)? else { continue };
-        let effect = if configs.values().any(|refuses| *refuses) { "refuse requests" } else { "are skipped" };
+    for ((namespace, name), callers) in called_services(get)? {
+        let Some(unavailable) = why_unavailable(get, &namespace, &name)? else { continue };
+        let effect = if callers.refuses_requests { "refuse requests" } else { "are skipped" };
         warnings.push(format!(
-            "admission webhooks {effect}, because the Service {:?} {trouble}: repair its add-on or, if that was removed, run \
+            "admission webhooks {effect}, because the Service {:?} {unavailable}: repair its add-on or, if that was removed, run \
              `kubectl delete` for {}",
             format!("{namespace}/{name}"),
-            Vec::from_iter(configs.into_keys()).join(" ")
+            Vec::from_iter(callers.configurations).join(" ")
         ));
     }
     Ok(warnings)
 }
 
-fn trouble(get: Get<'_>, namespace: &str, name: &str) -> Result<Option<&'static str>, Refusal> {
-    const MISSING: Option<&str> = Some("does not exist");
+/// The Services that webhooks call, by namespace and name.
+fn called_services(get: Get<'_>) -> Result<BTreeMap<(Text, Text), Callers>, Refusal> {
+    let mut services = BTreeMap::<_, Callers>::new();
+    for kind in ["mutatingwebhookconfiguration", "validatingwebhookconfiguration"] {
+        let list = get(&format!("/apis/admissionregistration.k8s.io/v1/{kind}s"))?;
+        for Configuration { name, webhooks } in items(&list) {
+            for Webhook { service, failure_policy } in webhooks {
+                let Some(service) = service else { continue };
+                let callers = services.entry((service.namespace, service.name)).or_default();
+                callers.configurations.insert(format!("{kind}/{name}"));
+                callers.refuses_requests |= failure_policy != FailurePolicy::Ignore;
+            }
+        }
+    }
+    Ok(services)
+}
+
+/// `None` if the Service may answer.
+fn why_unavailable(get: Get<'_>, namespace: &str, name: &str) -> Result<Option<Unavailable>, Refusal> {
     // A configuration may have any text there, which must not become a path.
     if !namespace.chars().chain(name.chars()).all(|c| c.is_ascii_alphanumeric() || c == '-') {
-        return Ok(MISSING);
+        return Ok(Some(Unavailable::Missing));
     }
     let service = match get(&format!("/api/v1/namespaces/{namespace}/services/{name}")) {
-        Err(refusal) if refusal.code == 404 => return Ok(MISSING),
+        Err(refusal) if refusal.code == 404 => return Ok(Some(Unavailable::Missing)),
         service => Service::from_tree(&service?),
     };
-    let slices = get(&format!(
+    let slices = items::<EndpointSlice>(&get(&format!(
         "/apis/discovery.k8s.io/v1/namespaces/{namespace}/endpointslices?labelSelector={SERVICE_NAME}%3D{name}"
-    ))?;
-    let is_ready = |slice: &Value| EndpointSlice::from_tree(slice).endpoints.iter().any(Endpoint::is_ready);
-    let may_answer = service.spec.kind == "ExternalName" || list(&slices, "items").iter().any(is_ready);
-    Ok((!may_answer).then_some("has no ready endpoint"))
+    ))?);
+    let has_ready_endpoint = slices.iter().flat_map(|slice| &slice.endpoints).any(Endpoint::is_ready);
+    Ok((service.spec.kind != "ExternalName" && !has_ready_endpoint).then_some(Unavailable::NoReadyEndpoint))
 }
 
 #[cfg(test)]
