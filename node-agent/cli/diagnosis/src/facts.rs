@@ -4,6 +4,9 @@ use jiff::Timestamp;
 use serde_json::Value;
 use skep_base::cidr::{self, IpNet};
 use skep_reports::{FlowHistory, ServiceName, Workload};
+use skep_views::pod_details::{self, ContainerStatus};
+use skep_views::service::ServiceSpec;
+use skep_views::{Condition, Event, FromTree as _, NodeDetails, ObjectMeta, PodDetails, TextMap};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
@@ -99,14 +102,14 @@ impl Facts {
         self.namespaces.get(namespace).is_some_and(|one| one.is_complete)
     }
 
-    pub(crate) fn service(&self, name: &ServiceName) -> Option<&Service> {
+    pub(crate) fn service(&self, name: &ServiceName) -> Option<&ServiceSpec> {
         self.namespaces.get(&name.namespace)?.services.get(&name.name)
     }
 
     /// The pods that a Service selects.
     pub(crate) fn selected(&self, name: &ServiceName) -> Vec<&Pod> {
         let Some(service) = self.service(name) else { return Vec::new() };
-        self.pods(&name.namespace).filter(|pod| service.selects(&pod.labels)).collect()
+        self.pods(&name.namespace).filter(|pod| service.matches(&pod.labels)).collect()
     }
 
     /// The revisions of all workloads of a namespace.
@@ -124,6 +127,8 @@ pub struct Node {
     pub excluded_by: BTreeSet<String>,
     /// Whether the user may not ask its agent.
     pub is_forbidden: bool,
+    /// Whether the time limit for the last request to its agent has passed.
+    pub is_late: bool,
     pub(crate) is_ready: bool,
     /// When that has changed last.
     pub(crate) changed: Option<Timestamp>,
@@ -133,12 +138,11 @@ pub struct Node {
 impl Node {
     /// Reads a Node.
     #[must_use]
-    pub fn read(node: &Value) -> Self {
-        let ready = condition(node, "Ready");
+    pub fn read(node: &NodeDetails) -> Self {
         Node {
-            is_ready: ready["status"] == "True",
-            changed: time(&ready["lastTransitionTime"]),
-            ranges: items(&node["spec"]["podCIDRs"]).filter_map(|one| cidr::parse(one.as_str()?)).collect(),
+            is_ready: node.is_ready(),
+            changed: node.ready_condition().and_then(|ready| ready.last_transition_time),
+            ranges: node.spec.pod_cidrs.iter().filter_map(|one| cidr::parse(one)).collect(),
             ..Node::default()
         }
     }
@@ -163,25 +167,45 @@ pub struct Namespace {
     /// Whether the lists of pods and Services are complete.
     pub is_complete: bool,
     pub(crate) pods: BTreeMap<String, Pod>,
-    pub(crate) services: BTreeMap<String, Service>,
+    pub(crate) services: BTreeMap<String, ServiceSpec>,
     pub(crate) revisions: Vec<Revision>,
-    /// By the UID of their pod.
-    pub(crate) warnings: BTreeMap<String, Vec<Warning>>,
+    /// The Events of the type `Warning`, by the UID of their pod.
+    pub(crate) warnings: BTreeMap<String, Vec<Event>>,
 }
 
 impl Namespace {
     /// Adds an object of `pods`, `services`, `replicasets`, `controllerrevisions` or `events`.
     pub fn add(&mut self, resource: &str, object: &Value) {
-        let name = text(&object["metadata"]["name"]);
         match resource {
-            "pods" => drop(self.pods.insert(name, Pod::read(object))),
-            "services" => drop(self.services.insert(name, Service::read(object))),
-            "events" => {
-                let pod = text(&object["involvedObject"]["uid"]);
-                self.warnings.entry(pod).or_default().push(Warning::read(object));
+            "pods" => {
+                let pod = Pod::read(&PodDetails::from_tree(object));
+                self.pods.insert(pod.name.clone(), pod);
             }
-            _ => self.revisions.extend(Revision::read(object)),
+            "services" => {
+                let NamedService { name, spec } = NamedService::from_tree(object);
+                self.services.insert(name, spec);
+            }
+            "events" => {
+                let event = Event::from_tree(object);
+                self.warnings.entry(event.involved_object.uid.to_string()).or_default().push(event);
+            }
+            _ => self.revisions.extend(Revision::read(RevisionObject::from_tree(object))),
         }
+    }
+}
+
+skep_views::views! {
+    struct NamedService {
+        name: String = "metadata" / "name",
+        spec: ServiceSpec = "spec",
+    }
+
+    /// A ReplicaSet or ControllerRevision.
+    struct RevisionObject {
+        metadata: ObjectMeta = "metadata",
+        revision: Option<u64> = "revision",
+        replicas: Option<u64> = "spec" / "replicas",
+        conditions: Box<[Condition]> = "status" / "conditions",
     }
 }
 
@@ -195,7 +219,7 @@ pub(crate) struct Pod {
     pub(crate) kind: String,
     /// The hash of its template.
     pub(crate) revision: String,
-    pub(crate) labels: BTreeMap<String, String>,
+    pub(crate) labels: TextMap,
     pub(crate) node: String,
     /// None in the host's network.
     pub(crate) addresses: Vec<String>,
@@ -241,98 +265,60 @@ impl Pod {
         !self.is_deleted && !self.has_ended
     }
 
-    fn read(pod: &Value) -> Self {
-        let (meta, spec, status) = (&pod["metadata"], &pod["spec"], &pod["status"]);
-        let (name, labels) = (text(&meta["name"]), strings(&meta["labels"]));
-        let hash = labels.get("pod-template-hash").map(String::as_str);
-        let workload = Workload::of_pod(&name, controller(pod), hash);
-        let (ready, scheduled) = (condition(pod, "Ready"), condition(pod, "PodScheduled"));
-        let specs = || items(&spec["initContainers"]).chain(items(&spec["containers"]));
-        let port =
-            |port: &Value| Some((port["containerPort"].as_u64()?.try_into().ok()?, text(&port["name"])));
-        let container = |(state, is_init): (&Value, bool)| {
-            let spec = specs().find(|one| one["name"] == state["name"]).unwrap_or(&Value::Null);
-            let restarts_always = pod["spec"]["restartPolicy"] == "Always" && !is_init;
-            Container::read(spec, state, restarts_always)
+    fn read(pod: &PodDetails) -> Self {
+        let PodDetails { metadata: meta, spec, status } = pod;
+        let workload = workload_of(meta);
+        let unschedulable = pod.condition("PodScheduled").filter(|one| one.reason == "Unschedulable");
+        let specs = || spec.init_containers.iter().chain(&spec.containers);
+        let container = |(state, is_init): (&ContainerStatus, bool)| {
+            let restarts_always = spec.restart_policy == "Always" && !is_init;
+            Container::read(specs().find(|one| one.name == state.name), state, restarts_always)
         };
-        let inits = items(&status["initContainerStatuses"]).map(|state| (state, true));
-        let states = inits.chain(items(&status["containerStatuses"]).map(|state| (state, false)));
-        let addresses = items(&status["podIPs"]).filter(|_| spec["hostNetwork"] != true);
+        let inits = status.init_container_statuses.iter().map(|state| (state, true));
+        let states = inits.chain(status.container_statuses.iter().map(|state| (state, false)));
+        let ports = specs().flat_map(|one| &one.ports);
         Pod {
-            namespace: text(&meta["namespace"]),
-            uid: text(&meta["uid"]),
+            namespace: meta.namespace.to_string(),
+            name: meta.name.to_string(),
+            uid: meta.uid.to_string(),
             workload: workload.name.to_owned(),
             kind: workload.kind.to_owned(),
-            revision: revision(&labels, workload.name),
-            node: text(&spec["nodeName"]),
-            addresses: addresses.map(|one| text(&one["ip"])).collect(),
-            created: time(&meta["creationTimestamp"]),
-            is_ready: ready["status"] == "True",
-            changed: time(&ready["lastTransitionTime"]),
-            is_deleted: meta["deletionTimestamp"].is_string(),
-            has_ended: matches!(status["phase"].as_str(), Some("Succeeded" | "Failed")),
-            unschedulable: (scheduled["reason"] == "Unschedulable").then(|| text(&scheduled["message"])),
-            evicted: (status["reason"] == "Evicted").then(|| text(&status["message"])),
-            ports: specs().flat_map(|one| items(&one["ports"])).filter_map(port).collect(),
+            revision: revision(&meta.labels, workload.name),
+            labels: meta.labels.clone(),
+            node: spec.node_name.to_string(),
+            addresses: pod.own_addresses().map(str::to_owned).collect(),
+            created: meta.creation_timestamp,
+            is_ready: pod.is_ready(),
+            changed: pod.condition("Ready").and_then(|ready| ready.last_transition_time),
+            is_deleted: meta.deletion_timestamp.is_some(),
+            has_ended: pod.is_finished(),
+            unschedulable: unschedulable.map(|scheduled| scheduled.message.to_string()),
+            evicted: (status.reason == "Evicted").then(|| status.message.to_string()),
+            ports: ports.map(|port| (port.container_port, port.name.to_string())).collect(),
             containers: states.map(container).collect(),
-            name,
-            labels,
         }
     }
 }
 
 impl Container {
     /// A container that `restarts_always` is not expected to exit, whatever the code.
-    fn read(spec: &Value, status: &Value, restarts_always: bool) -> Self {
-        let (state, limits) = (&status["state"], &spec["resources"]["limits"]);
-        let ended = [state, &status["lastState"]].into_iter().map(|state| &state["terminated"]);
-        let exit = ended.into_iter().find(|ended| ended.is_object()).map(|ended| Exit {
-            is_out_of_memory: ended["reason"] == "OOMKilled",
-            code: ended["exitCode"].as_i64().unwrap_or_default(),
-            at: time(&ended["finishedAt"]),
+    fn read(spec: Option<&pod_details::Container>, status: &ContainerStatus, restarts_always: bool) -> Self {
+        let limit = |resource| spec.and_then(|spec| spec.limits.get(resource)).unwrap_or_default().to_owned();
+        let exit = status.last_exit().map(|ended| Exit {
+            is_out_of_memory: ended.reason == "OOMKilled",
+            code: ended.exit_code,
+            at: ended.finished_at,
         });
+        let waiting = status.state.waiting.as_ref();
         Container {
-            name: text(&status["name"]),
-            image: text(&spec["image"]),
-            memory_limit: text(&limits["memory"]),
-            cpu_limit: text(&limits["cpu"]),
-            restarts: status["restartCount"].as_u64().unwrap_or_default(),
-            is_running: state["running"].is_object(),
-            waiting: (text(&state["waiting"]["reason"]), text(&state["waiting"]["message"])),
+            name: status.name.to_string(),
+            image: spec.map(|spec| spec.image.to_string()).unwrap_or_default(),
+            memory_limit: limit("memory"),
+            cpu_limit: limit("cpu"),
+            restarts: status.restart_count.try_into().unwrap_or_default(),
+            is_running: status.state.running.is_some(),
+            waiting: waiting.map(|why| (why.reason.to_string(), why.message.to_string())).unwrap_or_default(),
             exit: exit.filter(|exit| exit.code != 0 || exit.is_out_of_memory || restarts_always),
-        }
-    }
-}
-
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Service {
-    pub(crate) selector: BTreeMap<String, String>,
-    pub(crate) is_headless: bool,
-    /// Each with its `targetPort`, a number or a name.
-    pub(crate) ports: Vec<(u16, String)>,
-}
-
-impl Service {
-    pub(crate) fn selects(&self, labels: &BTreeMap<String, String>) -> bool {
-        !self.selector.is_empty() && self.selector.iter().all(|(key, value)| labels.get(key) == Some(value))
-    }
-
-    /// The selector as kubectl takes it.
-    pub(crate) fn selector_text(&self) -> String {
-        Vec::from_iter(self.selector.iter().map(|(key, value)| format!("{key}={value}"))).join(",")
-    }
-
-    fn read(service: &Value) -> Self {
-        let spec = &service["spec"];
-        let port = |port: &Value| {
-            let target = &port["targetPort"];
-            let target = target.as_str().map_or_else(|| target.to_string(), str::to_owned);
-            Some((port["port"].as_u64()?.try_into().ok()?, target))
-        };
-        Service {
-            selector: strings(&spec["selector"]),
-            is_headless: spec["clusterIP"] == "None",
-            ports: items(&spec["ports"]).filter_map(port).collect(),
         }
     }
 }
@@ -346,7 +332,7 @@ pub(crate) struct Revision {
     pub(crate) number: u64,
     pub(crate) created: Option<Timestamp>,
     /// The labels of its pods.
-    pub(crate) labels: BTreeMap<String, String>,
+    pub(crate) labels: TextMap,
     /// The desired number of pods, for a ReplicaSet.
     pub(crate) replicas: Option<u64>,
     /// Why pods cannot be created.
@@ -354,67 +340,34 @@ pub(crate) struct Revision {
 }
 
 impl Revision {
-    fn read(object: &Value) -> Option<Self> {
-        let (meta, (kind, workload)) = (&object["metadata"], controller(object)?);
-        let annotated = meta["annotations"]["deployment.kubernetes.io/revision"].as_str();
-        let labels = strings(&meta["labels"]);
+    fn read(
+        RevisionObject { metadata: meta, revision, replicas, conditions }: RevisionObject,
+    ) -> Option<Self> {
+        let owner = meta.controller()?;
+        let annotated = meta.annotations.get("deployment.kubernetes.io/revision");
+        let failure = conditions.iter().find(|condition| condition.kind == "ReplicaFailure");
         Some(Revision {
-            workload: workload.to_owned(),
-            kind: kind.to_owned(),
-            hash: text(&meta["name"]).rsplit('-').next()?.to_owned(),
-            number: annotated.and_then(|text| text.parse().ok()).or(object["revision"].as_u64())?,
-            created: time(&meta["creationTimestamp"]),
-            labels,
-            replicas: object["spec"]["replicas"].as_u64(),
-            failure: text(&condition(object, "ReplicaFailure")["message"]),
+            workload: owner.name.to_string(),
+            kind: owner.kind.to_string(),
+            hash: meta.name.rsplit('-').next()?.to_owned(),
+            number: annotated.and_then(|text| text.parse().ok()).or(revision)?,
+            created: meta.creation_timestamp,
+            labels: meta.labels,
+            replicas,
+            failure: failure.map(|failure| failure.message.to_string()).unwrap_or_default(),
         })
     }
 }
 
-/// An Event of the type `Warning`.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Warning {
-    pub(crate) reason: String,
-    pub(crate) message: String,
-    pub(crate) last: Option<Timestamp>,
-}
-
-impl Warning {
-    fn read(event: &Value) -> Self {
-        let times = [&event["lastTimestamp"], &event["eventTime"], &event["series"]["lastObservedTime"]];
-        let last = times.into_iter().filter_map(time).max();
-        Warning { reason: text(&event["reason"]), message: text(&event["message"]), last }
-    }
+/// The workload of the pod with this metadata.
+#[must_use]
+pub fn workload_of(pod: &ObjectMeta) -> Workload<'_> {
+    let controller = pod.controller().map(|owner| (&*owner.kind, &*owner.name));
+    Workload::of_pod(&pod.name, controller, pod.labels.get("pod-template-hash"))
 }
 
 /// The hash in the labels of a pod. That of a StatefulSet begins with the workload's name.
-fn revision(labels: &BTreeMap<String, String>, workload: &str) -> String {
+fn revision(labels: &TextMap, workload: &str) -> String {
     let hash = labels.get("pod-template-hash").or(labels.get("controller-revision-hash"));
     hash.map_or("", |hash| hash.strip_prefix(&format!("{workload}-")).unwrap_or(hash)).to_owned()
-}
-
-/// Kind and name of an object's controller.
-fn controller(object: &Value) -> Option<(&str, &str)> {
-    let owner = items(&object["metadata"]["ownerReferences"]).find(|owner| owner["controller"] == true)?;
-    Some((owner["kind"].as_str()?, owner["name"].as_str()?))
-}
-
-fn condition<'a>(object: &'a Value, kind: &str) -> &'a Value {
-    items(&object["status"]["conditions"]).find(|one| one["type"] == kind).unwrap_or(&Value::Null)
-}
-
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
-}
-
-fn strings(map: &Value) -> BTreeMap<String, String> {
-    map.as_object().into_iter().flatten().map(|(key, value)| (key.clone(), text(value))).collect()
-}
-
-fn text(value: &Value) -> String {
-    value.as_str().unwrap_or_default().to_owned()
-}
-
-fn time(value: &Value) -> Option<Timestamp> {
-    value.as_str()?.parse().ok()
 }

@@ -15,6 +15,6 @@ mod traffic;
 mod words;
 
 pub use answer::{Answer, Cause, Kind, Verdict};
-pub use facts::{Facts, Namespace, Node, Target, TargetKind};
+pub use facts::{Facts, Namespace, Node, Target, TargetKind, workload_of};
 pub use loss::{LossyPath, lossy_paths, suggests_loss};
 pub use search::{MissingFacts, diagnose, wanted};

@@ -29,6 +29,7 @@ use skep_client::servers::short_lived::{connect, remember};
 use skep_client::{Client as _, Collection, Config, ConfigError, HttpClient, ListOptions, pod_cidrs};
 use skep_object::well_known::GATEWAY_MANAGED;
 use skep_routes::{Name, pod};
+use skep_views::{Header, View as _};
 use std::io::IsTerminal as _;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -286,8 +287,8 @@ async fn certificate_failures(client: &HttpClient) -> Result<Vec<String>, skep_o
     let managed = ListOptions::labels(format!("{}={}", GATEWAY_MANAGED.0, GATEWAY_MANAGED.1));
     let list = client.list(&Collection::core("secrets"), &managed).await?;
     let failures = list.items.into_iter().filter_map(|secret| {
-        let tree = secret.value();
-        let cause = tree["metadata"]["annotations"][pod::ACME_FAILURE].as_str()?;
+        let metadata = Header::decode(&secret).metadata;
+        let cause = metadata.annotations.get(pod::ACME_FAILURE)?;
         Some(format!("Secret {}: {cause}.", Name::of(&secret)))
     });
     Ok(failures.collect())

@@ -3,10 +3,10 @@
 
 use jiff::Timestamp;
 use parking_lot::Mutex;
-use serde::Deserialize;
-use serde_json::Value;
 use skep_client::{Collection, CollectionUpdate, Follower, HttpClient, ListOptions, WatchEvent};
-use skep_reports::{FlowEvent, Peer, Workload};
+use skep_diagnosis::workload_of;
+use skep_reports::{FlowEvent, Peer};
+use skep_views::{PodDetails, View as _};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,6 +40,21 @@ pub(crate) struct Pod {
 }
 
 impl Pod {
+    fn read(pod: &PodDetails) -> Self {
+        let workload = workload_of(&pod.metadata);
+        let exits = pod.status.container_statuses.iter().filter_map(|one| one.state.terminated.as_ref());
+        Pod {
+            namespace: pod.metadata.namespace.to_string(),
+            name: pod.metadata.name.to_string(),
+            workload: workload.name.to_owned(),
+            kind: workload.kind.to_owned(),
+            addresses: pod.own_addresses().map(str::to_owned).collect(),
+            is_finished: pod.is_finished(),
+            started: pod.status.start_time,
+            exited: exits.filter_map(|exit| exit.finished_at).max(),
+        }
+    }
+
     /// Whether it had its addresses at a time. The API's times have whole seconds.
     fn ran_at(&self, at: Timestamp) -> bool {
         let had_ended =
@@ -123,36 +138,6 @@ impl Pods {
     }
 }
 
-/// The fields of a pod that matter here, beside its metadata.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct PodFields {
-    spec: SpecFields,
-    status: StatusFields,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct SpecFields {
-    host_network: Option<bool>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct StatusFields {
-    phase: Option<String>,
-    start_time: Option<String>,
-    container_statuses: Option<Vec<Value>>,
-    #[serde(rename = "podIPs")]
-    pod_ips: Option<Vec<PodAddress>>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct PodAddress {
-    ip: String,
-}
-
 /// The cluster's pods, which are kept up to date; there are none if the user may not list them.
 pub(crate) async fn watch(client: &HttpClient) -> Arc<Mutex<Pods>> {
     let pods = Arc::<Mutex<Pods>>::default();
@@ -205,27 +190,7 @@ fn pods_in(update: &CollectionUpdate) -> Vec<Pod> {
         }
         CollectionUpdate::Event(_) => &[],
     };
-    let pods = objects.iter().map(|object| {
-        let meta = object.meta();
-        let PodFields { spec, status } = object.read().unwrap_or_default();
-        let controller = meta.controller().map(|owner| (&*owner.kind, &*owner.name));
-        let template_hash = meta.labels.get("pod-template-hash").map(|hash| &**hash);
-        let workload = Workload::of_pod(&meta.name, controller, template_hash);
-        let is_in_host_network = spec.host_network == Some(true);
-        let addresses = status.pod_ips.unwrap_or_default().into_iter().map(|address| address.ip);
-        let exit = |container: &Value| container["state"]["terminated"]["finishedAt"].as_str()?.parse().ok();
-        Pod {
-            started: status.start_time.and_then(|time| time.parse().ok()),
-            exited: status.container_statuses.iter().flatten().filter_map(exit).max(),
-            namespace: meta.namespace.to_string(),
-            name: meta.name.to_string(),
-            workload: workload.name.to_owned(),
-            kind: workload.kind.to_owned(),
-            addresses: addresses.filter(|_| !is_in_host_network).collect(),
-            is_finished: matches!(status.phase.as_deref(), Some("Succeeded" | "Failed")),
-        }
-    });
-    pods.collect()
+    objects.iter().map(|object| Pod::read(&PodDetails::decode(object))).collect()
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ use crate::facts::Pod;
 use crate::traffic::{Party, Series, commonest, course, grouped};
 use crate::words::{counted, kubectl, listed, time};
 use skep_reports::{Measure, ServiceName};
+use skep_views::service::Port;
 use std::collections::{BTreeMap, BTreeSet};
 
 impl<'a> Search<'a> {
@@ -98,9 +99,10 @@ impl<'a> Search<'a> {
             return found(at(Kind::NoEndpoints), format!("{party} {state}."), events);
         };
         let port = link.and_then(|link| self.worst(link, |one| one.port != 0)).map(|one| one.port);
-        if let Some(port) = port.filter(|port| is_served && !service.ports.iter().any(|(own, _)| own == port))
+        if let Some(port) =
+            port.filter(|port| is_served && !service.ports.iter().any(|own| own.number() == Some(*port)))
         {
-            let own = listed(service.ports.iter().map(|(port, _)| port));
+            let own = listed(service.ports.iter().filter_map(Port::number));
             return found(at(Kind::Port), format!("{party} has no port {port}, only {own}."), describe);
         }
         if let Some(target) = self.undeclared_target(name) {
@@ -108,10 +110,10 @@ impl<'a> Search<'a> {
                 format!("{party} has the targetPort {target}, but its pods have no port of that name.");
             return found(at(Kind::Port), summary, describe);
         }
-        if pods.iter().any(|pod| pod.is_live()) || service.selector.is_empty() {
+        if pods.iter().any(|pod| pod.is_live()) || !service.has_selector() {
             return found(at(Kind::NoEndpoints), format!("{party} had no ready endpoint."), events);
         }
-        let revisions = self.facts.revisions(namespace).iter().filter(|one| service.selects(&one.labels));
+        let revisions = self.facts.revisions(namespace).iter().filter(|one| service.matches(&one.labels));
         if let Some(revision) = revisions.max_by_key(|one| (one.replicas, one.number)) {
             let mut answer =
                 self.without_pods(&Party::Workload(namespace.clone(), revision.workload.clone()));
@@ -130,8 +132,8 @@ impl<'a> Search<'a> {
         let pods = self.facts.selected(name);
         let is_declared =
             |target: &str| pods.iter().flat_map(|pod| &pod.ports).any(|(_, name)| name == target);
-        let mut targets = self.facts.service(name)?.ports.iter().map(|(_, target)| target.as_str());
-        targets.find(|target| !pods.is_empty() && target.parse::<u16>().is_err() && !is_declared(target))
+        let mut targets = self.facts.service(name)?.ports.iter().filter_map(Port::target_name);
+        targets.find(|target| !pods.is_empty() && !is_declared(target))
     }
 
     /// Connections that the server has refused, and those to pods that were ending.
@@ -287,7 +289,7 @@ impl<'a> Search<'a> {
             .take(2)
             .map(|pair| ServiceName { name: pair[0].into(), namespace: pair[1].into() });
         let mut headless =
-            services.filter(|name| self.facts.service(name).is_some_and(|one| one.is_headless));
+            services.filter(|name| self.facts.service(name).is_some_and(|one| one.cluster_ip == "None"));
         let is_served = |name: &ServiceName| self.facts.selected(name).iter().any(|pod: &&Pod| pod.is_ready);
         if let Some(service) = headless.find(|service| !is_served(service)) {
             return Some(

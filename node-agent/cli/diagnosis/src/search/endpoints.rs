@@ -83,7 +83,7 @@ impl<'a> Search<'a> {
         for name in &services {
             let Some(service) = self.facts.service(name) else { continue };
             let (rest, mut left): (Vec<&Pod>, Vec<&Pod>) =
-                pods.iter().partition(|pod| service.selects(&pod.labels));
+                pods.iter().partition(|pod| service.matches(&pod.labels));
             let was_selected = |pod: &Pod| {
                 let mut through = received.iter().filter(|one| one.service.as_ref() == Some(name));
                 self.only.is_some() || through.any(|one| one.server.pod == pod.name)

@@ -5,11 +5,12 @@ use super::{Search, found, place, unknown, who};
 use crate::answer::{Answer, Cause, Kind, Verdict};
 use crate::course::{SLICE, Scope, age};
 use crate::episodes::Symptom;
-use crate::facts::{Container, Pod, TargetKind, Warning};
+use crate::facts::{Container, Pod, TargetKind};
 use crate::traffic::{Party, Series, course, grouped};
 use crate::words::{counted, kubectl, listed};
 use jiff::Timestamp;
 use skep_reports::Measure;
+use skep_views::Event;
 
 /// Seconds by which the time of a pod's state may lie outside the window that it explains.
 const TOLERANCE: f64 = 30.0;
@@ -55,7 +56,7 @@ enum ProbeError {
 }
 
 impl ProbeError {
-    fn of(Warning { message, .. }: &Warning) -> Self {
+    fn of(Event { message, .. }: &Event) -> Self {
         match message.split_once("statuscode: ").and_then(|(_, code)| code.get(..3)?.parse().ok()) {
             Some(status) => Self::Status(status),
             None if message.contains("refused") => Self::Refused,
@@ -67,12 +68,12 @@ impl ProbeError {
     }
 }
 
-fn is_timeout(warning: &Warning) -> bool {
+fn is_timeout(warning: &Event) -> bool {
     ProbeError::of(warning) == ProbeError::Timeout
 }
 
 /// Why a probe fails. Its message is not repeated, since the output of a command may contain anything.
-fn probe_failure(warning: &Warning, verb: &str) -> String {
+fn probe_failure(warning: &Event, verb: &str) -> String {
     let message = &warning.message;
     let kind =
         ["Liveness", "Startup"].into_iter().find(|kind| message.starts_with(kind)).unwrap_or("Readiness");
@@ -107,9 +108,9 @@ impl<'a> Search<'a> {
     }
 
     /// The latest warning of a pod that meets a condition.
-    fn warning(&self, pod: &Pod, is: &dyn Fn(&Warning) -> bool) -> Option<&'a Warning> {
+    fn warning(&self, pod: &Pod, is: &dyn Fn(&Event) -> bool) -> Option<&'a Event> {
         let all = self.facts.namespaces.get(&pod.namespace)?.warnings.get(&pod.uid)?;
-        all.iter().filter(|one| is(one)).max_by_key(|one| one.last)
+        all.iter().filter(|one| is(one)).max_by_key(|one| one.last_seen())
     }
 
     fn fault(&self, pod: &'a Pod) -> Option<Fault<'a>> {
@@ -132,7 +133,7 @@ impl<'a> Search<'a> {
         if pod.is_deleted {
             return None;
         }
-        let warning = |is: &dyn Fn(&Warning) -> bool| self.warning(pod, is);
+        let warning = |is: &dyn Fn(&Event) -> bool| self.warning(pod, is);
         let is_down =
             !pod.is_ready && (pod.is_live() || is_target) && self.had_begun(pod.changed.or(pod.created));
         for container in &pod.containers {
@@ -149,7 +150,8 @@ impl<'a> Search<'a> {
                 counted(container.restarts as f64, "restart")
             );
             let kills = warning(&|one| {
-                let is_near = (self.facts.age(one.last) - self.facts.age(exit.at)).abs() <= 2.0 * TOLERANCE;
+                let is_near =
+                    (self.facts.age(one.last_seen()) - self.facts.age(exit.at)).abs() <= 2.0 * TOLERANCE;
                 one.reason == "Unhealthy"
                     && one.message.starts_with("Liveness")
                     && is_near
@@ -283,10 +285,10 @@ impl<'a> Search<'a> {
         let has_returned = |pod: &&&'a Pod| {
             pod.is_ready && (self.facts.age(pod.changed)..self.facts.age(pod.created)).contains(&self.onset)
         };
-        let is_failure = |one: &Warning| {
+        let is_failure = |one: &Event| {
             one.reason == "Unhealthy"
                 && one.message.starts_with("Readiness")
-                && self.facts.age(one.last) <= self.onset
+                && self.facts.age(one.last_seen()) <= self.onset
         };
         let (pod, probe) =
             pods.iter().filter(has_returned).find_map(|pod| Some((*pod, self.warning(pod, &is_failure)?)))?;
@@ -483,8 +485,7 @@ impl<'a> Search<'a> {
             |pods: &[&Pod]| self.facts.knows_pods(party.namespace()) && !pods.iter().any(|pod| pod.is_live());
         match party {
             Party::Service(name) if !is_workload => {
-                let has_selector =
-                    self.facts.service(name).is_none_or(|service| !service.selector.is_empty());
+                let has_selector = self.facts.service(name).is_none_or(|service| service.has_selector());
                 let is_unserved =
                     is_empty(&self.facts.selected(name)) || self.undeclared_target(name).is_some();
                 (has_selector && is_unserved).then(|| self.no_endpoints(name, None, &[]))

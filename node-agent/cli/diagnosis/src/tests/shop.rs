@@ -7,6 +7,7 @@ use skep_reports::{
     DnsQuery, Figures, FlowEvent, FlowHistory, Interval, Measure, Peer, ServiceName, Subject, Timeline,
 };
 use skep_testing::Random;
+use skep_views::{FromTree as _, NodeDetails};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -483,9 +484,9 @@ impl Shop {
 
     fn node(&self, index: usize) -> Node {
         let conditions = json!([{"type": "Ready", "status": "True", "lastTransitionTime": time(-20.0)}]);
-        let mut node = Node::read(
+        let mut node = Node::read(&NodeDetails::from_tree(
             &json!({"spec": {"podCIDRs": [format!("10.0.{index}.0/24")]}, "status": {"conditions": conditions}}),
-        );
+        ));
         if self.fault == Fault::Node(index) {
             node.excluded_by.insert(NODES[(index + 1) % 3].into());
             node.history = Some(Err("no answer within 5 s".into()));

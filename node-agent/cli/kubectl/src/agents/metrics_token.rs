@@ -6,6 +6,7 @@ use http::{HeaderName, HeaderValue};
 use parking_lot::Mutex;
 use skep_client::{Client as _, Collection, HttpClient};
 use skep_reports::metrics_token::{HEADER, SECRET_TYPE, secret_in};
+use skep_views::{Secret, View as _};
 
 /// The token that was read last, so that the Secret is not read for each request.
 static KNOWN: Mutex<Option<HeaderValue>> = Mutex::new(None);
@@ -25,8 +26,8 @@ async fn read(client: &HttpClient, namespace: &str, name: &str) -> Result<Header
         is_forbidden: status.code == 403,
         message: format!("{needs}, which cannot be read: {}", status.message),
     })?;
-    let secret = secret.value();
-    let encoded = secret["data"]["token"].as_str().filter(|_| secret["type"] == SECRET_TYPE);
+    let secret = Secret::decode(&secret);
+    let encoded = secret.data.get("token").filter(|_| secret.kind == SECRET_TYPE);
     let token = encoded.and_then(|encoded| STANDARD.decode(encoded).ok());
     let token = token.and_then(|token| HeaderValue::from_bytes(token.trim_ascii()).ok());
     token.ok_or_else(|| {

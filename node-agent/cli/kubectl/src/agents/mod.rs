@@ -7,12 +7,11 @@ use bytes::Bytes;
 use http::{Method, Response};
 use hyper::body::Incoming;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
 use skep_base::cidr::{self, IpNet};
 use skep_client::net::{LineStream, MAX_RESPONSE, collect, lines};
 use skep_client::{Client as _, Collection, HttpClient, ListOptions};
-use skep_object::json::{list, text, texts};
 use skep_reports::{FlowHistory, LIMITATION_HEADER};
+use skep_views::{ConditionStatus, NodeDetails, View as _};
 use std::sync::OnceLock;
 use std::time::Duration;
 
@@ -66,14 +65,14 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    fn of(name: &str, node: &Value) -> Self {
-        let ready = list(node, "/status/conditions").iter().find(|condition| condition["type"] == "Ready");
-        let since = ready.map_or("", |ready| text(ready, "lastTransitionTime"));
+    fn of(name: &str, node: &NodeDetails) -> Self {
+        let ready = node.ready_condition();
+        let since = ready.and_then(|ready| ready.last_transition_time).unwrap_or_default();
         Node {
             name: name.to_owned(),
-            presence: format!("{} {since}", text(node, "/status/nodeInfo/bootID")),
-            is_lost: ready.is_some_and(|ready| ready["status"] == "Unknown"),
-            pod_ranges: texts(node, "/spec/podCIDRs").into_iter().filter_map(cidr::parse).collect(),
+            presence: format!("{} {since}", node.status.info.boot_id),
+            is_lost: ready.is_some_and(|ready| ready.status == ConditionStatus::Unknown),
+            pod_ranges: node.spec.pod_cidrs.iter().filter_map(|range| cidr::parse(range)).collect(),
         }
     }
 }
@@ -82,7 +81,7 @@ impl Node {
 pub(crate) async fn nodes(client: &HttpClient) -> anyhow::Result<Vec<Node>> {
     let list = client.list(&Collection::core("nodes"), &ListOptions::default()).await;
     let list = list.map_err(|status| anyhow::anyhow!("cannot list nodes: {}", status.message))?;
-    Ok(list.items.iter().map(|node| Node::of(&node.meta().name, &node.value())).collect())
+    Ok(list.items.iter().map(|node| Node::of(&node.meta().name, &NodeDetails::decode(node))).collect())
 }
 
 /// Reads the JSON at a path of the agent, which may have query parameters.
@@ -168,28 +167,32 @@ async fn get(client: &HttpClient, target: &str, path: &str) -> Result<Response<I
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use serde_json::{Value, json};
+    use skep_views::FromTree as _;
+
+    fn read(node: &Value) -> Node {
+        Node::of("n", &NodeDetails::from_tree(node))
+    }
 
     #[test]
     fn presence_of_a_node_changes_when_it_was_away() {
         let node = |boot: &str, since: &str| {
             let conditions = json!([{"type": "MemoryPressure", "lastTransitionTime": "x"},
-                {"type": "Ready", "lastTransitionTime": since}]);
+                {"type": "Ready", "lastTransitionTime": format!("2027-01-01T00:00:0{since}Z")}]);
             let status = json!({"nodeInfo": {"bootID": boot}, "conditions": conditions});
-            Node::of("n", &json!({"spec": {"podCIDRs": ["10.0.0.0/24", "nonsense"]}, "status": status}))
+            read(&json!({"spec": {"podCIDRs": ["10.0.0.0/24", "nonsense"]}, "status": status}))
         };
         assert_eq!(node("a", "1"), node("a", "1"));
         assert_ne!(node("a", "1").presence, node("b", "1").presence);
         assert_ne!(node("a", "1").presence, node("a", "2").presence);
         assert_eq!(node("a", "1").pod_ranges.len(), 1);
-        assert_eq!(Node::of("n", &Value::Null).name, "n");
+        assert_eq!(read(&Value::Null).name, "n");
     }
 
     #[test]
     fn only_a_node_without_heartbeats_is_lost() {
-        let is_lost = |status| {
-            Node::of("n", &json!({"status": {"conditions": [{"type": "Ready", "status": status}]}})).is_lost
-        };
+        let is_lost =
+            |status| read(&json!({"status": {"conditions": [{"type": "Ready", "status": status}]}})).is_lost;
         assert_eq!(["True", "False", "Unknown"].map(is_lost), [false, false, true]);
     }
 }

@@ -9,6 +9,7 @@ use serde_json::Value;
 use skep_object::Object;
 use skep_policy::{Cluster, Connection, NamedPort, Party, Pod, Verdicts, dns_pod};
 use skep_reports::SeenPod;
+use skep_views::{FromTree as _, Header};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
@@ -17,9 +18,8 @@ use std::sync::Arc;
 pub(super) fn policies(objects: Vec<Value>, namespace: &str) -> Result<Cluster> {
     let mut found = Cluster::default();
     for mut tree in objects {
-        let kind =
-            (tree["kind"].as_str().unwrap_or_default(), tree["apiVersion"].as_str().unwrap_or_default());
-        let is_global = match kind {
+        let Header { kind, api_version, metadata } = Header::from_tree(&tree);
+        let is_global = match (&*kind, &*api_version) {
             ("NetworkPolicy", "networking.k8s.io/v1") => false,
             ("ClusterNetworkPolicy", "policy.networking.k8s.io/v1alpha2") => true,
             ("Ingress" | "IngressClass" | "IPAddress" | "ServiceCIDR", _) => continue,
@@ -34,7 +34,7 @@ pub(super) fn policies(objects: Vec<Value>, namespace: &str) -> Result<Cluster> 
             _ => continue,
         };
         ensure!(tree["metadata"]["name"].is_string(), "a policy has no metadata.name");
-        if !is_global && tree["metadata"]["namespace"].as_str().is_none_or(str::is_empty) {
+        if !is_global && metadata.namespace.is_empty() {
             tree["metadata"]["namespace"] = namespace.into();
         }
         let object =

@@ -168,7 +168,7 @@ async fn read_records(client: &HttpClient, period: &Period) -> Result<Records> {
     let services = client.list(&Collection::core("services"), &ListOptions::default()).await;
     let mut records = Records::new(answers, period.since);
     records.services = services
-        .map(|list| list.items.iter().filter_map(|one| services::Service::read(&one.value())).collect())
+        .map(|list| list.items.iter().filter_map(|one| services::Service::read(one)).collect())
         .map_err(|status| status.message);
     Ok(records)
 }

@@ -1,8 +1,10 @@
 //! The connections that the same work can need beside those that were seen, because a Service may choose any of its pods. Pure.
 
 use super::records::{End, Link};
-use serde_json::Value;
+use skep_object::Object;
 use skep_reports::{SeenPod, ServiceName};
+use skep_views::View as _;
+use skep_views::service::TargetPort;
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 /// A port of pods.
@@ -30,40 +32,35 @@ impl Port<'_> {
 pub(super) struct Service {
     pub(super) namespace: String,
     name: String,
-    pub(super) selector: BTreeMap<String, String>,
-    is_headless: bool,
-    ports: Vec<Value>,
+    pub(super) view: skep_views::Service,
 }
 
 impl Service {
-    pub(super) fn read(service: &Value) -> Option<Self> {
-        let (meta, spec) = (&service["metadata"], &service["spec"]);
-        let selector: BTreeMap<String, String> = serde_json::from_value(spec["selector"].clone()).ok()?;
-        (!selector.is_empty() && spec["type"] != "ExternalName").then_some(Self {
-            namespace: meta["namespace"].as_str()?.to_owned(),
-            name: meta["name"].as_str()?.to_owned(),
-            selector,
-            is_headless: spec["clusterIP"] == "None",
-            ports: spec["ports"].as_array().cloned().unwrap_or_default(),
+    pub(super) fn read(service: &Object) -> Option<Self> {
+        let (meta, view) = (service.meta(), skep_views::Service::decode(service));
+        view.selects_pods().then(|| Self {
+            namespace: meta.namespace.to_string(),
+            name: meta.name.to_string(),
+            view,
         })
     }
 
     pub(super) fn selects(&self, pod: &SeenPod) -> bool {
-        let has =
-            |(key, value): (&String, &String)| pod.labels.get(&**key).is_some_and(|own| **own == **value);
-        pod.namespace == self.namespace && self.selector.iter().all(has)
+        pod.namespace == self.namespace && self.view.selects(&pod.labels)
     }
 
     /// The target port that has this number at a pod.
     fn target(&self, pod: &SeenPod, number: u16, protocol: &str) -> Option<Port<'_>> {
-        let ports = self.ports.iter().filter(|port| port["protocol"].as_str().unwrap_or("TCP") == protocol);
-        let mut targets = ports.clone().filter_map(|port| match &port["targetPort"] {
-            Value::String(name) => Some(Port::Name(name)),
-            other => other.as_u64().or(port["port"].as_u64())?.try_into().ok().map(Port::Number),
+        let spec = &self.view.spec;
+        let ports = spec.ports.iter().filter(|port| port.protocol() == protocol);
+        let mut targets = ports.clone().filter_map(|port| match &port.target_port {
+            Some(TargetPort::Name(name)) => Some(Port::Name(name)),
+            Some(TargetPort::Number(number)) => (*number).try_into().ok().map(Port::Number),
+            None => port.number().map(Port::Number),
         });
         // The ports of a headless Service are not translated, and it needs none.
-        let is_direct =
-            self.is_headless && (self.ports.is_empty() || ports.clone().any(|port| port["port"] == number));
+        let is_direct = spec.cluster_ip == "None"
+            && (spec.ports.is_empty() || ports.clone().any(|port| port.number() == Some(number)));
         targets
             .find(|port| port.at(pod, protocol) == Some(number))
             .or(is_direct.then_some(Port::Number(number)))

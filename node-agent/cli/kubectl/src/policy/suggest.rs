@@ -142,8 +142,8 @@ impl<'a> Suggestion<'a> {
 
     /// The peers for a server and all other pods of a Service, also later ones. A selector that the other includes is left out.
     fn peers_behind(&mut self, service: &Service, server: &End<'a>) -> Vec<Peer> {
-        let all = service.selector.iter().map(|(key, value)| (&**key, &**value));
-        let all: Labels<'_> = all.filter(|(key, _)| !is_renewed(key)).collect();
+        let all: Labels<'_> =
+            service.view.spec.selector_labels().filter(|(key, _)| !is_renewed(key)).collect();
         let (&End::Pod(pod), false) = (server, all.is_empty()) else { return self.peers(server) };
         let own = self.selector(pod).labels.clone();
         let includes = |wide: &Labels<'_>, narrow: &Labels<'_>| {

@@ -314,7 +314,7 @@ fn cart(is_headless: bool) -> Records {
         "clusterIP": if is_headless { "None" } else { "10.96.0.9" },
         "selector": {"app": "cart"}, "ports": [{"port": 80, "targetPort": "http"}],
     }});
-    records.services = Ok(vec![Service::read(&service).unwrap()]);
+    records.services = Ok(vec![Service::read(&skep_object::Object::from_wire(service).unwrap()).unwrap()]);
     records
 }
 

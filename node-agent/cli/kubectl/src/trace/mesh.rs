@@ -28,11 +28,13 @@ mod tests {
     use super::*;
     use serde_json::json;
     use skep_reports::TraceOutcome;
+    use skep_views::{FromTree as _, PodDetails};
 
     #[test]
     fn a_mesh_on_either_side_makes_the_result_uncertain() {
         let pod = |name: &str, annotations| {
-            PodView::read(&json!({"metadata": {"namespace": "a", "name": name, "annotations": annotations}}))
+            let metadata = json!({"namespace": "a", "name": name, "annotations": annotations});
+            PodView::read(&PodDetails::from_tree(&json!({"metadata": metadata})))
         };
         let ambient = pod("ambient", json!({"ambient.istio.io/redirection": "enabled"}));
         let sidecar = pod("sidecar", json!({"linkerd.io/proxy-version": "1"}));

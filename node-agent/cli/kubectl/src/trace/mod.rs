@@ -269,7 +269,7 @@ impl Tracer<'_> {
             answer.push(service::missing(namespace, name));
             return Ok(None);
         };
-        let host = service::spec(&service).external_name.to_string();
+        let host = service.spec.external_name.to_string();
         if !host.is_empty() {
             let Port::Number(port) = port else { bail!("Service {name} has no ports: use the port number") };
             answer.push(TraceStep::pass(

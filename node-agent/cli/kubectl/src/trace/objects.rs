@@ -3,20 +3,33 @@
 use super::pod::{PodView, belongs_to};
 use super::service::{self, ServicePort, ServiceView};
 use anyhow::{Context as _, Result, anyhow};
-use serde_json::Value;
 use skep_client::{Client as _, ClientExt as _, Collection, HttpClient, ListOptions};
+use skep_object::Object;
 use skep_object::well_known::SERVICE_NAME;
+use skep_views::{Decoded, Event, PodDetails, ServiceObject, View as _};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 /// The objects of a cluster.
 pub(super) struct Objects<'a>(pub(super) &'a HttpClient);
 
 impl Objects<'_> {
-    pub(super) async fn list(&self, collection: &Collection, options: &ListOptions) -> Result<Vec<Value>> {
+    pub(super) async fn list(
+        &self,
+        collection: &Collection,
+        options: &ListOptions,
+    ) -> Result<Vec<Arc<Object>>> {
         let list = self.0.list(collection, options).await;
         let list =
             list.map_err(|status| anyhow!("cannot list {}: {}", collection.resource, status.message))?;
-        Ok(list.items.iter().map(|object| object.value()).collect())
+        Ok(list.items)
+    }
+
+    /// The pods of a namespace that have some labels.
+    pub(super) async fn pods(&self, namespace: &str, selector: String) -> Result<Vec<PodView>> {
+        let pods =
+            self.list(&Collection::core("pods").within(namespace), &ListOptions::labels(selector)).await?;
+        Ok(pods.iter().map(|pod| PodView::read(&PodDetails::decode(pod))).collect())
     }
 
     pub(super) async fn find(
@@ -24,11 +37,9 @@ impl Objects<'_> {
         resource: &'static str,
         namespace: &str,
         name: &str,
-    ) -> Result<Option<Value>> {
+    ) -> Result<Option<Arc<Object>>> {
         let found = self.0.find(&Collection::core(resource).item(namespace, name)).await;
-        let found = found
-            .map_err(|status| anyhow!("cannot read {resource} {namespace}/{name}: {}", status.message))?;
-        Ok(found.map(|object| object.value()))
+        found.map_err(|status| anyhow!("cannot read {resource} {namespace}/{name}: {}", status.message))
     }
 
     /// A pod, with the reason why it is not Ready.
@@ -38,24 +49,27 @@ impl Objects<'_> {
                 "there is no pod {namespace}/{name}; list the pods with `kubectl get pods -n {namespace}`"
             )
         })?;
-        let mut pod = PodView::read(&pod);
+        let mut pod = PodView::read(&PodDetails::decode(&pod));
         self.add_probe_failure(&mut pod).await;
         Ok(pod)
     }
 
     /// One of the pods of a workload or Service: a Ready one if there is any, and otherwise one that runs.
     pub(super) async fn pod_of(&self, kind: &str, namespace: &str, name: &str) -> Result<Option<PodView>> {
-        let (all, is_service) = (Collection::core("pods").within(namespace), kind == "Service");
-        let options = if is_service {
-            let selector = self.service(namespace, name).await?.as_ref().and_then(service::selector);
-            let Some(selector) = selector else { return Ok(None) };
-            ListOptions::labels(selector)
+        let pods = if kind == "Service" {
+            let service = self.service(namespace, name).await?;
+            let Some(service) = service.filter(|service| service.spec.has_selector()) else {
+                return Ok(None);
+            };
+            self.pods(namespace, service.spec.selector_text()).await?
         } else {
-            ListOptions::default()
+            let all = self.list(&Collection::core("pods").within(namespace), &ListOptions::default()).await?;
+            let all = all.iter().map(|pod| PodDetails::decode(pod));
+            all.filter(|pod| belongs_to(&pod.metadata, kind, name)).map(|pod| PodView::read(&pod)).collect()
         };
-        let pods = self.list(&all, &options).await?;
-        let pods = pods.iter().filter(|pod| is_service || belongs_to(pod, kind, name)).map(PodView::read);
-        let mut pod = pods.min_by_key(|pod| (pod.trouble.is_some(), pod.has_ended, pod.addresses.is_empty()));
+        let mut pod = pods
+            .into_iter()
+            .min_by_key(|pod| (pod.trouble.is_some(), pod.has_ended, pod.addresses.is_empty()));
         if let Some(pod) = &mut pod {
             self.add_probe_failure(pod).await;
         }
@@ -72,34 +86,30 @@ impl Objects<'_> {
         if let Ok(list) = self.0.list(&events, &ListOptions::fields(selector)).await
             && let Some(last) = list.items.iter().max_by_key(|event| event.revision())
         {
-            pod.add_probe_failure(last.value()["message"].as_str().unwrap_or("a probe failed"));
+            pod.add_probe_failure(Event::decode(last).message.non_empty().unwrap_or("a probe failed"));
         }
     }
 
     /// A Service.
-    pub(super) async fn service(&self, namespace: &str, name: &str) -> Result<Option<Value>> {
-        self.find("services", namespace, name).await
+    pub(super) async fn service(&self, namespace: &str, name: &str) -> Result<Option<ServiceObject>> {
+        Ok(self.find("services", namespace, name).await?.map(Decoded::new))
     }
 
     /// A port of a Service with its endpoints.
     pub(super) async fn view(
         &self,
-        service: &Value,
+        service: &ServiceObject,
         port: &ServicePort,
         is_ipv6: bool,
     ) -> Result<ServiceView> {
-        let text = |field: &str| service["metadata"][field].as_str().unwrap_or_default();
-        let slices = Collection::of("discovery.k8s.io", "v1", "endpointslices").within(text("namespace"));
+        let (namespace, name) = (&*service.meta().namespace, &service.meta().name);
+        let slices = Collection::of("discovery.k8s.io", "v1", "endpointslices").within(namespace);
         let slices =
-            self.list(&slices, &ListOptions::labels(format!("{SERVICE_NAME}={}", text("name")))).await?;
+            Decoded::all(self.list(&slices, &ListOptions::labels(format!("{SERVICE_NAME}={name}"))).await?);
         let endpoints = service::endpoints(&slices, port, is_ipv6);
         let mut pods: Vec<PodView> = Vec::new();
-        if !endpoints.iter().any(|endpoint| endpoint.is_ready)
-            && let Some(selector) = service::selector(service)
-        {
-            let all = Collection::core("pods").within(text("namespace"));
-            let all = self.list(&all, &ListOptions::labels(selector)).await?;
-            pods = all.iter().map(PodView::read).collect();
+        if !endpoints.iter().any(|endpoint| endpoint.is_ready) && service.spec.has_selector() {
+            pods = self.pods(namespace, service.spec.selector_text()).await?;
             pods.sort_by_key(|pod| pod.has_ended);
             if let Some(first) = pods.first_mut() {
                 self.add_probe_failure(first).await;
@@ -116,7 +126,7 @@ impl Objects<'_> {
             None => format!("status.podIP={address}"),
         };
         let pods = self.list(&Collection::core("pods"), &ListOptions::fields(selector)).await?;
-        let mut pods = pods.iter().map(PodView::read);
+        let mut pods = pods.iter().map(|pod| PodView::read(&PodDetails::decode(pod)));
         let mut pod = pods.find(|pod| !pod.on_host && !pod.has_ended && pod.addresses.contains(&address));
         if let Some(pod) = &mut pod {
             self.add_probe_failure(pod).await;

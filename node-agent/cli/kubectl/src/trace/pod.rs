@@ -1,8 +1,11 @@
 //! What a Pod object says about a side of the connection. Pure: no clock or I/O.
 
 use jiff::{SignedDuration, Timestamp};
-use serde_json::Value;
+use skep_diagnosis::workload_of;
 use skep_reports::{Mesh, TraceStep, Workload};
+use skep_views::pod::{ContainerPort, PodIp};
+use skep_views::pod_details::{ContainerStatus, State};
+use skep_views::{ConditionStatus, ObjectMeta, PodDetails, PodPhase};
 use std::net::IpAddr;
 
 /// The reason of a container that the kernel has killed for lack of memory.
@@ -30,31 +33,28 @@ pub(super) struct PodView {
     /// When a container was last killed for lack of memory, and its name.
     pub(super) killed: Option<(Timestamp, String)>,
     /// The entries in `ports` of its containers and sidecars.
-    pub(super) ports: Vec<Value>,
+    pub(super) ports: Vec<ContainerPort>,
     pub(super) mesh: Option<Mesh>,
 }
 
 impl PodView {
     /// Reads a Pod.
-    pub(super) fn read(pod: &Value) -> Self {
-        let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-        let ips = |field: &str| {
-            let entries = pod["status"][field].as_array().into_iter().flatten();
-            entries.filter_map(|entry| entry["ip"].as_str()?.parse().ok()).collect()
-        };
+    pub(super) fn read(pod: &PodDetails) -> Self {
+        let PodDetails { metadata: meta, spec, status } = pod;
+        let ips = |all: &[PodIp]| all.iter().filter_map(|one| one.ip.parse().ok()).collect();
         PodView {
-            namespace: text(&pod["metadata"]["namespace"]),
-            name: text(&pod["metadata"]["name"]),
-            uid: text(&pod["metadata"]["uid"]),
-            node: pod["spec"]["nodeName"].as_str().filter(|node| !node.is_empty()).map(str::to_owned),
-            on_host: pod["spec"]["hostNetwork"] == true,
-            addresses: ips("podIPs"),
-            node_addresses: ips("hostIPs"),
-            has_ended: matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed")),
+            namespace: meta.namespace.to_string(),
+            name: meta.name.to_string(),
+            uid: meta.uid.to_string(),
+            node: spec.node_name.non_empty().map(str::to_owned),
+            on_host: spec.host_network,
+            addresses: ips(&status.pod_ips),
+            node_addresses: ips(&status.host_ips),
+            has_ended: pod.is_finished(),
             trouble: trouble(pod),
-            killed: containers(pod).filter_map(killed).max(),
-            ports: ports(pod),
-            mesh: Mesh::of(|name| pod["metadata"]["annotations"][name].as_str()),
+            killed: pod.container_statuses().filter_map(killed).max(),
+            ports: pod.long_running().flat_map(|container| &container.ports).cloned().collect(),
+            mesh: Mesh::of(|name| meta.annotations.get(name)),
         }
     }
 
@@ -102,84 +102,60 @@ impl PodView {
 }
 
 /// Whether this is the controller of a pod, or the workload above that.
-pub(super) fn belongs_to(pod: &Value, kind: &str, name: &str) -> bool {
-    let meta = &pod["metadata"];
-    let owners = meta["ownerReferences"].as_array().into_iter().flatten();
-    let controller = owners
-        .filter(|owner| owner["controller"] == true)
-        .find_map(|owner| owner["kind"].as_str().zip(owner["name"].as_str()));
-    let hash = meta["labels"]["pod-template-hash"].as_str();
-    controller == Some((kind, name)) || Workload::of_pod("", controller, hash) == Workload { kind, name }
-}
-
-/// The statuses of a pod's containers.
-fn containers(pod: &Value) -> impl Iterator<Item = &Value> {
-    let lists = [&pod["status"]["initContainerStatuses"], &pod["status"]["containerStatuses"]];
-    lists.into_iter().filter_map(Value::as_array).flatten()
+pub(super) fn belongs_to(pod: &ObjectMeta, kind: &str, name: &str) -> bool {
+    pod.controller().is_some_and(|owner| owner.kind == kind && owner.name == name)
+        || workload_of(pod) == Workload { kind, name }
 }
 
 /// When a container ended for lack of memory, and its name, if that was its last end.
-fn killed(container: &Value) -> Option<(Timestamp, String)> {
-    let ends = ["state", "lastState"].map(|field| &container[field]["terminated"]);
-    let end = ends.into_iter().find(|end| end.is_object()).filter(|end| end["reason"] == OOM)?;
-    let at = end["finishedAt"].as_str().and_then(|at| at.parse().ok()).unwrap_or_default();
-    Some((at, container["name"].as_str()?.to_owned()))
-}
-
-fn ports(pod: &Value) -> Vec<Value> {
-    let list = |field: &str| pod["spec"][field].as_array().into_iter().flatten();
-    let sidecars = list("initContainers").filter(|container| container["restartPolicy"] == "Always");
-    list("containers").chain(sidecars).filter_map(|one| one["ports"].as_array()).flatten().cloned().collect()
-}
-
-fn condition<'a>(pod: &'a Value, kind: &str) -> Option<&'a Value> {
-    pod["status"]["conditions"].as_array()?.iter().find(|condition| condition["type"] == kind)
+fn killed(container: &ContainerStatus) -> Option<(Timestamp, String)> {
+    let end = container.last_exit().filter(|end| end.reason == OOM)?;
+    Some((end.finished_at.unwrap_or_default(), container.name.to_string()))
 }
 
 /// Why a pod is not Ready.
-fn trouble(pod: &Value) -> Option<String> {
-    if pod["metadata"]["deletionTimestamp"].is_string() {
+fn trouble(pod: &PodDetails) -> Option<String> {
+    if pod.metadata.deletion_timestamp.is_some() {
         return Some("it is being deleted".to_owned());
     }
-    if condition(pod, "Ready").is_some_and(|ready| ready["status"] == "True") {
+    if pod.is_ready() {
         return None;
     }
-    if let Some(scheduled) = condition(pod, "PodScheduled").filter(|scheduled| scheduled["status"] != "True")
-    {
-        let why = scheduled["message"].as_str().unwrap_or("no reason is given");
+    if let Some(scheduled) = pod.condition("PodScheduled").filter(|one| one.status != ConditionStatus::True) {
+        let why = scheduled.message.non_empty().unwrap_or("no reason is given");
         return Some(format!("it is not scheduled: {why}"));
     }
-    let status = &pod["status"];
-    let stuck = containers(pod).filter(|container| container["ready"] != true).find_map(|container| {
-        let name = container["name"].as_str()?;
-        let state = container["state"].as_object()?;
-        let (kind, details) = state.iter().next()?;
-        let reason = details["reason"].as_str().unwrap_or(kind);
-        let after = if reason != OOM && killed(container).is_some() {
-            format!(" after {OOM}")
-        } else {
-            String::new()
-        };
-        Some(match kind.as_str() {
-            // An init container that has done its work is no reason.
-            "terminated" if details["exitCode"] == 0 => return None,
-            "running" => format!("container {name} runs, but is not ready{after}"),
-            _ => format!("container {name}: {reason}{after}"),
-        })
-    });
-    let phase = status["phase"].as_str().unwrap_or("Pending");
-    Some(stuck.unwrap_or_else(|| format!("its phase is {phase}")))
+    let stuck = pod.container_statuses().filter(|container| !container.ready).find_map(container_trouble);
+    let phase = if pod.status.phase == PodPhase::Other { PodPhase::Pending } else { pod.status.phase };
+    Some(stuck.unwrap_or_else(|| format!("its phase is {}", phase.as_str())))
+}
+
+/// Why a container is not ready.
+fn container_trouble(container: &ContainerStatus) -> Option<String> {
+    let name = &container.name;
+    let after = if killed(container).is_some() { format!(" after {OOM}") } else { String::new() };
+    let reason = match &container.state {
+        State { running: Some(_), .. } => {
+            return Some(format!("container {name} runs, but is not ready{after}"));
+        }
+        // An init container that has done its work is no reason.
+        State { terminated: Some(end), .. } if end.exit_code == 0 => return None,
+        State { terminated: Some(end), .. } => end.reason.non_empty().unwrap_or("terminated"),
+        State { waiting, .. } => waiting.as_ref()?.reason.non_empty().unwrap_or("waiting"),
+    };
+    Some(format!("container {name}: {reason}{}", if reason == OOM { "" } else { &after }))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use serde_json::{Value, json};
+    use skep_views::FromTree as _;
 
     fn pod(status: Value) -> PodView {
-        PodView::read(&json!({
+        PodView::read(&PodDetails::from_tree(&json!({
             "metadata": {"namespace": "shop", "name": "web"}, "spec": {"nodeName": "n1"}, "status": status,
-        }))
+        })))
     }
 
     fn not_ready(state: Value) -> Option<String> {
@@ -227,7 +203,9 @@ mod tests {
     #[test]
     fn pods_belong_to_their_controller_and_their_workload() {
         let owner = json!({"controller": true, "kind": "ReplicaSet", "name": "api-5d"});
-        let pod = json!({"metadata": {"labels": {"pod-template-hash": "5d"}, "ownerReferences": [owner]}});
+        let pod = ObjectMeta::from_tree(
+            &json!({"labels": {"pod-template-hash": "5d"}, "ownerReferences": [owner]}),
+        );
         let owners = [("Deployment", "api"), ("ReplicaSet", "api-5d"), ("StatefulSet", "api")];
         assert_eq!(owners.map(|(kind, name)| belongs_to(&pod, kind, name)), [true, true, false]);
     }

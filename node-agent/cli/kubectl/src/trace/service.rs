@@ -2,10 +2,9 @@
 
 use super::arguments::Port;
 use super::pod::PodView;
-use serde_json::Value;
 use skep_reports::{TraceService, TraceStep};
-use skep_views::service::{ServiceSpec, TargetPort};
-use skep_views::{EndpointSlice, FromTree as _, Service};
+use skep_views::pod::ContainerPort;
+use skep_views::{EndpointSlice, ServiceObject, SliceObject};
 use std::net::IpAddr;
 
 const STAGE: &str = "service";
@@ -43,21 +42,18 @@ pub(super) struct ServiceView {
 }
 
 impl ServicePort {
-    pub(super) fn all(service: &Value) -> Vec<Self> {
+    pub(super) fn all(service: &ServiceObject) -> Vec<Self> {
         let port = |port: &skep_views::service::Port| {
             Some(Self {
                 number: port.number()?,
                 name: port.name.to_string(),
                 protocol: port.protocol().to_owned(),
                 is_direct: false,
-                target_name: match &port.target_port {
-                    Some(TargetPort::Name(name)) => Some(name.to_string()),
-                    _ => None,
-                },
+                target_name: port.target_name().map(str::to_owned),
                 node_port: port.node_port,
             })
         };
-        spec(service).ports.iter().filter_map(port).collect()
+        service.spec.ports.iter().filter_map(port).collect()
     }
 
     /// The numbers that the port has at the endpoints of an EndpointSlice.
@@ -70,41 +66,35 @@ impl ServicePort {
     }
 
     fn described(&self) -> String {
-        described(&self.protocol, self.number.into(), &self.name)
+        described(&self.protocol, self.number, &self.name)
     }
 
     /// Whether the `targetPort` is a number, or a name that the pod declares for the same protocol.
     fn has_target_in(&self, pod: &PodView) -> bool {
         let Some(name) = &self.target_name else { return true };
-        pod.ports.iter().any(|port| port["name"] == *name && protocol_of(port) == self.protocol)
+        pod.ports.iter().any(|port| port.name == **name && protocol_of(port) == self.protocol)
     }
 }
 
-/// The spec of a Service.
-pub(super) fn spec(service: &Value) -> ServiceSpec {
-    Service::from_tree(service).spec
+fn protocol_of(port: &ContainerPort) -> &str {
+    port.protocol.non_empty().unwrap_or("TCP")
 }
 
-fn protocol_of(port: &Value) -> &str {
-    port["protocol"].as_str().unwrap_or("TCP")
-}
-
-fn described(protocol: &str, number: u64, name: &str) -> String {
+fn described(protocol: &str, number: u16, name: &str) -> String {
     let name = if name.is_empty() { String::new() } else { format!(" ({name})") };
     format!("{protocol} {number}{name}")
 }
 
 /// The ports that a pod declares, for a sentence.
 fn declared_ports(pod: &PodView) -> String {
-    let all = Vec::from_iter(pod.ports.iter().map(|port| {
-        let number = port["containerPort"].as_u64().unwrap_or_default();
-        described(protocol_of(port), number, port["name"].as_str().unwrap_or_default())
-    }));
+    let all = Vec::from_iter(
+        pod.ports.iter().map(|port| described(protocol_of(port), port.container_port, &port.name)),
+    );
     if all.is_empty() { "no ports".to_owned() } else { format!("only {}", all.join(", ")) }
 }
 
 /// The port of a Service that has this number at an address of the Service or of a node.
-pub(super) fn reached_port(service: &Value, number: u16, protocol: &str) -> Option<ServicePort> {
+pub(super) fn reached_port(service: &ServiceObject, number: u16, protocol: &str) -> Option<ServicePort> {
     let is_node_port =
         |port: &ServicePort| port.node_port == Some(number.into()) && port.protocol == protocol;
     let own = find_port(service, &Port::Number(number), protocol).ok();
@@ -112,7 +102,11 @@ pub(super) fn reached_port(service: &Value, number: u16, protocol: &str) -> Opti
 }
 
 /// The port of a Service that a client asks for, or the step that fails.
-pub(super) fn find_port(service: &Value, port: &Port, protocol: &str) -> Result<ServicePort, Box<TraceStep>> {
+pub(super) fn find_port(
+    service: &ServiceObject,
+    port: &Port,
+    protocol: &str,
+) -> Result<ServicePort, Box<TraceStep>> {
     if let (true, Port::Number(number)) = (is_headless(service), port) {
         let (number, protocol) = (*number, protocol.to_owned());
         return Ok(ServicePort { number, protocol, is_direct: true, ..ServicePort::default() });
@@ -129,7 +123,7 @@ pub(super) fn find_port(service: &Value, port: &Port, protocol: &str) -> Result<
         return Ok(found.clone());
     }
     let (key, wanted) = (
-        key(service),
+        service.meta().key(),
         match port {
             Port::Number(number) => number.to_string(),
             Port::Name(name) => format!("with the name {name}"),
@@ -145,35 +139,22 @@ pub(super) fn find_port(service: &Value, port: &Port, protocol: &str) -> Result<
 }
 
 /// Whether the name of a Service resolves to its endpoints.
-fn is_headless(service: &Value) -> bool {
-    spec(service).cluster_ip == "None"
+fn is_headless(service: &ServiceObject) -> bool {
+    service.spec.cluster_ip == "None"
 }
 
 /// Whether a client with these addresses connects to a Service over IPv6. Without addresses, it can use all IP versions.
-pub(super) fn uses_ipv6(service: &Value, client: &[IpAddr]) -> bool {
-    let versions: Vec<bool> = spec(service).ip_families.iter().map(|family| family == "IPv6").collect();
+pub(super) fn uses_ipv6(service: &ServiceObject, client: &[IpAddr]) -> bool {
+    let versions: Vec<bool> = service.spec.ip_families.iter().map(|family| family == "IPv6").collect();
     let is_usable = |is_ipv6: bool| client.is_empty() || client.iter().any(|ip| ip.is_ipv6() == is_ipv6);
     let usable = versions.iter().copied().find(|&is_ipv6| is_usable(is_ipv6));
     usable.or(versions.first().copied()).unwrap_or_default()
 }
 
 /// The virtual address of a Service; `None` for headless ones.
-pub(super) fn cluster_ip(service: &Value, is_ipv6: bool) -> Option<IpAddr> {
-    let mut ips = spec(service).cluster_ips.into_iter().filter_map(|ip| ip.parse::<IpAddr>().ok());
+pub(super) fn cluster_ip(service: &ServiceObject, is_ipv6: bool) -> Option<IpAddr> {
+    let mut ips = service.spec.cluster_ips.iter().filter_map(|ip| ip.parse::<IpAddr>().ok());
     ips.find(|ip| ip.is_ipv6() == is_ipv6)
-}
-
-/// The label selector of a Service; `None` if others manage its endpoints.
-pub(super) fn selector(service: &Value) -> Option<String> {
-    let labels = spec(service).selector.filter(|labels| !labels.is_empty())?;
-    let labels = labels.iter().map(|(label, value)| format!("{label}={value}"));
-    Some(labels.collect::<Vec<_>>().join(","))
-}
-
-/// `NAMESPACE/NAME` of an object.
-fn key(object: &Value) -> String {
-    let text = |field: &str| object["metadata"][field].as_str().unwrap_or_default();
-    format!("{}/{}", text("namespace"), text("name"))
 }
 
 /// The step for a Service that does not exist.
@@ -187,10 +168,10 @@ pub(super) fn missing(namespace: &str, name: &str) -> TraceStep {
 
 /// The endpoints of a Service port in these EndpointSlices, with addresses of one IP version. Absent conditions mean that an endpoint
 /// is ready.
-pub(super) fn endpoints(slices: &[Value], port: &ServicePort, is_ipv6: bool) -> Vec<Endpoint> {
+pub(super) fn endpoints(slices: &[SliceObject], port: &ServicePort, is_ipv6: bool) -> Vec<Endpoint> {
     let mut all = Vec::new();
-    for slice in slices.iter().map(EndpointSlice::from_tree) {
-        let numbers = port.targets(&slice);
+    for slice in slices {
+        let numbers = port.targets(slice);
         for endpoint in &slice.endpoints {
             let Some(address) = endpoint.ip().filter(|ip| ip.is_ipv6() == is_ipv6) else { continue };
             let (is_ready, still_serves) = (endpoint.is_ready(), endpoint.still_serves());
@@ -202,12 +183,12 @@ pub(super) fn endpoints(slices: &[Value], port: &ServicePort, is_ipv6: bool) -> 
 
 /// The step for a port that exists. `pods` are those that the Service selects; they are only needed if no endpoint is ready.
 pub(super) fn explain(
-    service: &Value,
+    service: &ServiceObject,
     port: &ServicePort,
     endpoints: &[Endpoint],
     pods: &[PodView],
 ) -> TraceStep {
-    let (key, name) = (key(service), port.described());
+    let (key, name) = (service.meta().key(), port.described());
     let ready = endpoints.iter().filter(|endpoint| endpoint.is_ready).count();
     if ready > 0 {
         let rest = match endpoints.len() - ready {
@@ -229,13 +210,13 @@ pub(super) fn explain(
         );
         return TraceStep::pass(STAGE, finding);
     }
-    let Some(selector) = selector(service) else {
+    if !service.spec.has_selector() {
         return TraceStep::fail(
             STAGE,
             format!("Service {key} has no selector, and no ready endpoint for port {name}"),
             "create EndpointSlices for the Service, or add a selector",
         );
-    };
+    }
     let (pods, without_target): (Vec<&PodView>, Vec<&PodView>) =
         pods.iter().partition(|pod| pod.has_ended || port.has_target_in(pod));
     if let (Some(target), Some(pod)) = (&port.target_name, without_target.first())
@@ -251,6 +232,7 @@ pub(super) fn explain(
         );
     }
     let Some(first) = pods.iter().find(|pod| pod.trouble.is_none()).or(pods.first()) else {
+        let selector = service.spec.selector_text();
         return TraceStep::fail(
             STAGE,
             format!("Service {key} has no endpoints, since no pod has the labels {selector}"),
@@ -277,15 +259,12 @@ pub(super) fn explain(
 }
 
 /// The resource versions of a Service and its EndpointSlices.
-pub(super) fn versions(service: &Value, slices: &[Value]) -> TraceService {
-    let text =
-        |object: &Value, field: &str| object["metadata"][field].as_str().unwrap_or_default().to_owned();
-    let version = |object: &Value| text(object, "resourceVersion").parse::<u64>().unwrap_or_default();
+pub(super) fn versions(service: &ServiceObject, slices: &[SliceObject]) -> TraceService {
     TraceService {
-        namespace: text(service, "namespace"),
-        name: text(service, "name"),
-        version: version(service),
-        slices: slices.iter().map(|slice| (text(slice, "name"), version(slice))).collect(),
+        namespace: service.meta().namespace.to_string(),
+        name: service.meta().name.to_string(),
+        version: service.object.revision(),
+        slices: slices.iter().map(|slice| (slice.meta().name.to_string(), slice.object.revision())).collect(),
     }
 }
 
@@ -301,10 +280,20 @@ pub(super) fn outdated(known: Option<&TraceService>, current: &TraceService) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use serde_json::{Value, json};
     use skep_reports::TraceOutcome;
+    use skep_views::endpoints::Conditions;
+    use skep_views::{Decoded, FromTree as _, PodDetails, View};
 
-    fn service() -> Value {
+    fn decoded<V: View>(tree: Value) -> Decoded<V> {
+        serde_json::from_value(tree).unwrap()
+    }
+
+    fn service() -> ServiceObject {
+        decoded(service_tree())
+    }
+
+    fn service_tree() -> Value {
         json!({
             "metadata": {"namespace": "shop", "name": "web"},
             "spec": {"selector": {"app": "web"}, "ports": [{"name": "http", "port": 80}, {"name": "dns", "port": 53, "protocol": "UDP"}]},
@@ -315,12 +304,12 @@ mod tests {
         find_port(&service(), &Port::Number(80), "TCP").unwrap()
     }
 
-    fn slice(ready: Value) -> Value {
-        json!({
+    fn slice(ready: Value) -> SliceObject {
+        decoded(json!({
             "ports": [{"name": "http", "port": 8080}, {"name": "dns", "port": 53, "protocol": "UDP"}],
             "endpoints": [{"addresses": ["10.244.0.5"], "conditions": {"ready": ready},
                 "targetRef": {"kind": "Pod", "namespace": "shop", "name": "web-0"}}],
-        })
+        }))
     }
 
     #[test]
@@ -347,16 +336,18 @@ mod tests {
     #[test]
     fn ending_endpoints_count_if_none_is_ready() {
         let mut ending = slice(json!(false));
-        ending["endpoints"][0]["conditions"] = json!({"ready": false, "serving": true, "terminating": true});
+        ending.endpoints[0].conditions =
+            Conditions { ready: Some(false), serving: Some(true), terminating: true };
         let found = endpoints(&[ending], &http(), false);
         assert_eq!(explain(&service(), &http(), &found, &[]).outcome, TraceOutcome::Pass);
     }
 
     #[test]
     fn headless_services_have_any_port() {
-        let mut headless = service();
+        let mut headless = service_tree();
         headless["spec"]["clusterIP"] = "None".into();
         headless["spec"]["clusterIPs"] = json!(["None"]);
+        let headless = decoded(headless);
         let port = find_port(&headless, &Port::Number(9000), "TCP").unwrap();
         assert_eq!(endpoints(&[slice(json!(true))], &port, false)[0].port, 9000);
         let named = find_port(&headless, &Port::Name("http".into()), "TCP").unwrap();
@@ -366,9 +357,10 @@ mod tests {
 
     #[test]
     fn ip_version_is_one_of_client_and_service() {
-        let mut dual = service();
+        let mut dual = service_tree();
         dual["spec"]["ipFamilies"] = json!(["IPv6", "IPv4"]);
         dual["spec"]["clusterIPs"] = json!(["fd00::a", "10.96.0.10"]);
+        let dual = decoded(dual);
         let v4 = IpAddr::from([10, 244, 0, 9]);
         assert!(uses_ipv6(&dual, &[]) && !uses_ipv6(&dual, &[v4]) && !uses_ipv6(&service(), &[v4]));
         assert_eq!(cluster_ip(&dual, false), Some(IpAddr::from([10, 96, 0, 10])));
@@ -391,17 +383,22 @@ mod tests {
             let step = explain(&service(), &http(), &[], &pods);
             assert!(step.outcome == TraceOutcome::Fail && step.finding.contains(cause), "{step:?}");
         }
-        let mut manual = service();
+        let mut manual = service_tree();
         manual["spec"]["selector"].take();
-        assert!(explain(&manual, &http(), &[], &[]).finding.contains("no selector"));
+        assert!(explain(&decoded(manual), &http(), &[], &[]).finding.contains("no selector"));
     }
 
     #[test]
     fn changes_that_the_agent_lacks_are_named() {
-        let object = |name: &str, version: u64| json!({"metadata": {"namespace": "shop", "name": name, "resourceVersion": version.to_string()}});
+        fn object<V: View>(name: &str, version: u64) -> Decoded<V> {
+            decoded(
+                json!({"metadata": {"namespace": "shop", "name": name, "resourceVersion": version.to_string()}}),
+            )
+        }
         let known = versions(&object("web", 5), &[object("web-a", 7)]);
-        let missing =
-            |service, slices: &[Value]| outdated(Some(&known), &versions(&object("web", service), slices));
+        let missing = |service, slices: &[SliceObject]| {
+            outdated(Some(&known), &versions(&object("web", service), slices))
+        };
         assert_eq!(missing(5, &[object("web-a", 7)]), Vec::<String>::new());
         assert_eq!(missing(4, &[object("web-a", 6)]), Vec::<String>::new(), "it is ahead");
         let expected = ["the Service", "EndpointSlice web-a", "EndpointSlice web-b"];
@@ -411,12 +408,14 @@ mod tests {
 
     #[test]
     fn an_undeclared_target_port_is_named_with_the_declared_ports() {
-        let mut service = service();
+        let mut service = service_tree();
         service["spec"]["ports"][0] = json!({"port": 80, "targetPort": "web", "nodePort": 30080});
+        let service = decoded(service);
         let port = reached_port(&service, 30080, "TCP").unwrap();
         assert_eq!(reached_port(&service, 30080, "UDP"), None);
         let pod = |spec: &Value| {
-            PodView::read(&json!({"metadata": {"namespace": "shop", "name": "a"}, "spec": spec}))
+            let tree = json!({"metadata": {"namespace": "shop", "name": "a"}, "spec": spec});
+            PodView::read(&PodDetails::from_tree(&tree))
         };
         let finding = |pods: &[PodView]| explain(&service, &port, &[], pods).finding;
         let others = json!([{"containerPort": 81}, {"name": "web", "containerPort": 82, "protocol": "UDP"}]);

@@ -10,10 +10,11 @@ use crate::{AT_ONCE, agents};
 use anyhow::{Result, anyhow};
 use futures::StreamExt as _;
 use http::Uri;
-use serde_json::Value;
 use skep_client::{Collection, HttpClient, ListOptions};
 use skep_object::well_known::{GATEWAY_LABEL, GATEWAY_MANAGED, GATEWAY_NAMESPACE};
 use skep_reports::{NodeReport, TraceOutcome, TraceReport, TraceService, TraceStep};
+use skep_views::ServiceObject;
+use skep_views::service::{TargetPort, TrafficPolicy};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -44,24 +45,17 @@ struct Entrance {
     /// `NAMESPACE/NAME`.
     service: String,
     addresses: Vec<IpAddr>,
-    pod_port: u64,
+    pod_port: i64,
 }
 
 impl Entrance {
-    fn of(service: &Value, port: u16) -> Option<Self> {
-        let mut ports = service["spec"]["ports"].as_array()?.iter();
-        let pod_port = ports.find(|one| one["port"] == port)?["targetPort"].as_u64()?;
-        let assigned = service["status"]["loadBalancer"]["ingress"].as_array().into_iter().flatten();
-        let addresses = assigned.filter_map(|entry| entry["ip"].as_str()?.parse().ok()).collect();
-        let name = format!(
-            "{}/{}",
-            service["metadata"]["namespace"].as_str()?,
-            service["metadata"]["name"].as_str()?
-        );
+    fn of(service: &ServiceObject, port: u16) -> Option<Self> {
+        let port = service.spec.ports.iter().find(|one| one.number() == Some(port))?;
+        let Some(TargetPort::Number(pod_port)) = port.target_port else { return None };
         // The Services of TCPRoutes and UDPRoutes lead to their backends.
-        (service["spec"]["externalTrafficPolicy"] == "Local").then_some(Entrance {
-            service: name,
-            addresses,
+        (service.spec.external_traffic_policy == TrafficPolicy::Local).then(|| Entrance {
+            service: service.meta().key(),
+            addresses: service.ingress.iter().filter_map(|entry| entry.ip.parse().ok()).collect(),
             pod_port,
         })
     }
@@ -145,13 +139,9 @@ impl Tracer<'_> {
         answer: &mut Answer,
     ) -> Result<Option<(PodView, SocketAddr)>> {
         let host = url.host().unwrap_or_default();
-        let labelled = |(key, value): (&str, &str)| ListOptions::labels(format!("{key}={value}"));
-        let pods = self
-            .objects
-            .list(&Collection::core("pods").within(GATEWAY_NAMESPACE), &labelled(GATEWAY_LABEL))
-            .await?;
-        let (pods, unready): (Vec<_>, Vec<_>) =
-            pods.iter().map(PodView::read).partition(|pod| pod.trouble.is_none());
+        let selector = |(key, value): (&str, &str)| format!("{key}={value}");
+        let pods = self.objects.pods(GATEWAY_NAMESPACE, selector(GATEWAY_LABEL)).await?;
+        let (pods, unready): (Vec<_>, Vec<_>) = pods.into_iter().partition(|pod| pod.trouble.is_none());
         let Some(any) = pods.first() else {
             answer.push(match unready.first() {
                 Some(pod) => {
@@ -172,7 +162,8 @@ impl Tracer<'_> {
         };
 
         let port = url.port_u16().unwrap_or(if url.scheme_str() == Some("https") { 443 } else { 80 });
-        let services = self.objects.list(&Collection::core("services"), &labelled(GATEWAY_MANAGED)).await?;
+        let managed = ListOptions::labels(selector(GATEWAY_MANAGED));
+        let services = ServiceObject::all(self.objects.list(&Collection::core("services"), &managed).await?);
         let mut entrances: Vec<Entrance> =
             services.iter().filter_map(|service| Entrance::of(service, port)).collect();
         let resolved = match options.address {
@@ -271,18 +262,20 @@ impl Tracer<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     #[test]
     fn a_host_must_lead_to_an_address_of_the_service() {
         let service = |addresses: Value| {
             let spec =
                 json!({"externalTrafficPolicy": "Local", "ports": [{"port": 443, "targetPort": 8443}]});
-            json!({"metadata": {"namespace": "n", "name": "s"}, "spec": spec, "status": {"loadBalancer": {"ingress": addresses}}})
+            let status = json!({"loadBalancer": {"ingress": addresses}});
+            let tree = json!({"metadata": {"namespace": "n", "name": "s"}, "spec": spec, "status": status});
+            serde_json::from_value::<ServiceObject>(tree).unwrap()
         };
         let assigned = service(json!([{"ip": "192.0.2.1"}]));
         assert_eq!(Entrance::of(&assigned, 80), None);
-        let outcome = |service: &Value, resolved: &[[u8; 4]]| {
+        let outcome = |service: &ServiceObject, resolved: &[[u8; 4]]| {
             let resolved: Vec<IpAddr> = resolved.iter().map(|address| (*address).into()).collect();
             Entrance::of(service, 443).unwrap().step("site", &resolved).outcome
         };

@@ -1,48 +1,45 @@
 //! `kubectl skep volume list`.
 
-use super::{claim_of, local_volumes, name, plan, size_text, uses};
+use super::{local_volumes, move_of, node_of, plan, size_text, uses};
 use crate::output::{self, printable_line, warning};
 use crate::{AT_ONCE, Output, render};
 use anyhow::{Result, ensure};
 use futures::StreamExt as _;
 use serde_json::{Value, json};
 use skep_client::HttpClient;
-use skep_object::json::{annotation, text};
 use skep_object::local_moves::{Move, Phase};
-use skep_object::local_volumes::{KEPT_UNTIL, NODE};
+use skep_object::local_volumes::KEPT_UNTIL;
+use skep_views::VolumeDetails;
 use std::collections::{BTreeMap, BTreeSet};
 
-fn node_of(volume: &Value) -> &str {
-    annotation(volume, NODE).unwrap_or_default()
-}
-
-fn state(volume: &Value) -> String {
-    match (Move::read(volume), annotation(volume, KEPT_UNTIL)) {
+fn state(volume: &VolumeDetails) -> String {
+    match (move_of(volume), volume.metadata.annotations.get(KEPT_UNTIL)) {
         (Ok(Some(Move { phase: Phase::Copying | Phase::Copied, to, .. })), _) => {
             format!("moving to {}", to.node)
         }
         (Ok(Some(Move { phase: Phase::Returning, .. })), _) => "move called off".to_owned(),
         (Err(_), _) => "move unknown".to_owned(),
         (_, Some(end)) => format!("kept until {end}"),
-        _ => text(volume, "/status/phase").to_lowercase(),
+        _ => volume.phase.as_str().to_lowercase(),
     }
 }
 
 pub(super) async fn run(client: &HttpClient, namespace: Option<&str>, output: Output) -> Result<()> {
     let mut volumes = local_volumes(client).await?;
-    volumes.retain(|volume| namespace.is_none_or(|namespace| claim_of(volume).0 == namespace));
-    volumes.sort_by(|one, other| claim_of(one).cmp(&claim_of(other)));
-    let answers = futures::stream::iter(BTreeSet::from_iter(volumes.iter().map(node_of)))
-        .map(|node| async move { (node, uses(client, node).await) });
+    volumes.retain(|volume| namespace.is_none_or(|namespace| volume.claim().0 == namespace));
+    volumes.sort_by(|one, other| one.claim().cmp(&other.claim()));
+    let nodes = BTreeSet::from_iter(volumes.iter().map(|volume| node_of(volume).unwrap_or_default()));
+    let answers = futures::stream::iter(nodes).map(|node| async move { (node, uses(client, node).await) });
     let answers: BTreeMap<_, _> = answers.buffered(AT_ONCE).collect().await;
     let (mut rows, mut objects) = (render::table(&["CLAIM", "NODE", "SIZE", "USED", "STATE"]), Vec::new());
     // Several deleted claims can have one name, and `kubectl delete pv` needs that of the volume.
     let mut kept = render::table(&["VOLUME OF A DELETED CLAIM", "KEPT UNTIL"]);
     for volume in &volumes {
-        kept.extend(annotation(volume, KEPT_UNTIL).map(|end| [name(volume), end].map(printable_line).into()));
-        let ((namespace, claim), node) = (claim_of(volume), node_of(volume));
-        let used = answers.get(node).and_then(|answer| answer.as_ref().ok()?.get(name(volume)).copied());
-        let size = text(volume, "/spec/capacity/storage");
+        let (name, kept_until) = (&*volume.metadata.name, volume.metadata.annotations.get(KEPT_UNTIL));
+        kept.extend(kept_until.map(|end| [name, end].map(printable_line).into()));
+        let ((namespace, claim), node) = (volume.claim(), node_of(volume).unwrap_or_default());
+        let used = answers.get(node).and_then(|answer| answer.as_ref().ok()?.get(name).copied());
+        let size = &*volume.spec.capacity;
         let row = [
             &format!("{namespace}/{claim}"),
             node,
@@ -52,8 +49,8 @@ pub(super) async fn run(client: &HttpClient, namespace: Option<&str>, output: Ou
         ];
         rows.push(row.map(printable_line).into());
         objects.push(json!({
-            "volume": name(volume), "namespace": namespace, "claim": claim, "node": node, "size": size, "usedBytes": used,
-            "state": state(volume), "keptUntil": annotation(volume, KEPT_UNTIL),
+            "volume": name, "namespace": namespace, "claim": claim, "node": node, "size": size, "usedBytes": used,
+            "state": state(volume), "keptUntil": kept_until,
         }));
     }
     let text = match output {

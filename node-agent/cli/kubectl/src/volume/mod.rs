@@ -10,13 +10,13 @@ use crate::agents::late;
 use anyhow::{Context as _, Result, anyhow, bail};
 use bytes::Bytes;
 use http::Method;
-use serde_json::Value;
 use skep_client::net::{MAX_RESPONSE, collect};
 use skep_client::{Client as _, Collection, HttpClient, ListOptions};
-use skep_object::json::{annotation, text};
-use skep_object::local_moves::PATH;
-use skep_object::local_volumes::PROVISIONER;
+use skep_object::Object;
+use skep_object::local_moves::{MOVE, Move, PATH};
+use skep_object::local_volumes::{NODE, PROVISIONER};
 use skep_object::well_known::PROVISIONED_BY;
+use skep_views::{FromTree as _, VolumeDetails};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -101,15 +101,26 @@ fn persistent_volumes() -> Collection {
 }
 
 /// The PersistentVolumes that Skep has made.
-async fn local_volumes(client: &HttpClient) -> Result<Vec<Value>> {
+async fn local_volumes(client: &HttpClient) -> Result<Vec<VolumeDetails>> {
     let all = client.list(&persistent_volumes(), &ListOptions::default()).await;
     let all = all.map_err(|status| anyhow!("cannot list PersistentVolumes: {}", status.message))?;
-    let all = all.items.iter().map(|volume| volume.value());
-    Ok(all.filter(|volume| annotation(volume, PROVISIONED_BY) == Some(PROVISIONER)).collect())
+    let all = all.items.iter().map(|volume| decode(volume));
+    Ok(all.filter(|volume| volume.metadata.annotations.get(PROVISIONED_BY) == Some(PROVISIONER)).collect())
 }
 
-fn name(object: &Value) -> &str {
-    text(object, "/metadata/name")
+/// Decodes a volume from its tree, since only that has the resource version, which patches need.
+fn decode(volume: &Object) -> VolumeDetails {
+    VolumeDetails::from_tree(&volume.value())
+}
+
+/// The node that has the data of a volume.
+fn node_of(volume: &VolumeDetails) -> Option<&str> {
+    volume.metadata.annotations.get(NODE)
+}
+
+/// The unfinished move of a volume.
+fn move_of(volume: &VolumeDetails) -> serde_json::Result<Option<Move>> {
+    volume.metadata.annotations.get(MOVE).map(serde_json::from_str).transpose()
 }
 
 /// Bytes in the units of claims.
@@ -120,16 +131,11 @@ fn size_text(bytes: u64) -> String {
     format!("{value:.*}{unit}", usize::from(power > 0 && value < 9.95))
 }
 
-/// Namespace and name of a volume's claim.
-fn claim_of(volume: &Value) -> (&str, &str) {
-    (text(volume, "/spec/claimRef/namespace"), text(volume, "/spec/claimRef/name"))
-}
-
 /// The command that continues the move of a volume to a node, or calls it off.
-fn command(volume: &Value, to: Option<&str>) -> String {
-    let (namespace, claim) = claim_of(volume);
-    let is_bound = text(volume, "/status/phase") == "Bound";
-    let subject = if is_bound { format!("{claim} -n {namespace}") } else { name(volume).to_owned() };
+fn command(volume: &VolumeDetails, to: Option<&str>) -> String {
+    let (namespace, claim) = volume.claim();
+    let subject =
+        if volume.is_bound() { format!("{claim} -n {namespace}") } else { volume.metadata.name.to_string() };
     format!(
         "`kubectl skep volume move {subject} {}`",
         to.map_or("--cancel".to_owned(), |to| format!("--to {to}"))

@@ -1,7 +1,7 @@
 //! `kubectl skep volume move`. All its state is in the PersistentVolume, so a second run continues where the first one has ended.
 
 use super::progress::Progress;
-use super::{call, claim_of, local_volumes, name, persistent_volumes, plan, size_text, uses};
+use super::{call, decode, local_volumes, move_of, node_of, persistent_volumes, plan, size_text, uses};
 use crate::output::{self, fill, printable_line, warning};
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use bytes::Bytes;
@@ -11,9 +11,8 @@ use serde_json::{Value, json};
 use skep_client::{
     Client as _, ClientExt as _, Collection, DeleteOptions, HttpClient, ListOptions, Patch, WriteOptions,
 };
-use skep_object::json::{annotation, text};
 use skep_object::local_moves::{MOVE, Move, Needs, Phase, Step};
-use skep_object::local_volumes::NODE;
+use skep_views::{NodeDetails, PodDetails, View as _, VolumeDetails};
 use std::time::{Duration, Instant};
 
 /// Time limit for one piece, and for the steps that work on the whole volume or wait for pods.
@@ -33,8 +32,7 @@ pub(super) async fn run(
 ) -> Result<()> {
     let all = local_volumes(client).await?;
     let named = claims.iter().map(|claim| plan::find(&all, namespace, claim)).collect::<Result<Vec<_>>>()?;
-    let staying =
-        Vec::from_iter(all.iter().filter(|other| !named.contains(other) && annotation(other, NODE) != to));
+    let staying = Vec::from_iter(all.iter().filter(|other| !named.contains(other) && node_of(other) != to));
     for volume in &named {
         let mut mover = Mover { client, volume: (*volume).clone(), progress: Progress::default() };
         let done = mover.run(to, &staying).await;
@@ -44,8 +42,7 @@ pub(super) async fn run(
             let error = fill("Error: ", &printable_line(&format!("{error:#}")));
             bail!("{}{}", error.trim_start_matches("Error: "), rest.unwrap_or_default());
         }
-        let ((namespace, claim), node) =
-            (claim_of(volume), annotation(&mover.volume, NODE).unwrap_or_default());
+        let ((namespace, claim), node) = (volume.claim(), node_of(&mover.volume).unwrap_or_default());
         output::write(&mut std::io::stdout(), &format!("Claim {namespace}/{claim} is on node {node}.\n"))?;
         plan::unfinished(&mover.volume).inspect(|rest| eprintln!("{}", warning(rest)));
     }
@@ -55,13 +52,13 @@ pub(super) async fn run(
 struct Mover<'a> {
     client: &'a HttpClient,
     /// The last version that was seen.
-    volume: Value,
+    volume: VolumeDetails,
     progress: Progress,
 }
 
 impl Mover<'_> {
-    async fn run(&mut self, to: Option<&str>, staying: &[&Value]) -> Result<()> {
-        let state = Move::read(&self.volume).context("cannot read the state of the move")?;
+    async fn run(&mut self, to: Option<&str>, staying: &[&VolumeDetails]) -> Result<()> {
+        let state = move_of(&self.volume).context("cannot read the state of the move")?;
         match (state, to) {
             (None, _) => {}
             (Some(state @ Move { phase: Phase::Copying, .. }), None) => {
@@ -79,7 +76,7 @@ impl Mover<'_> {
             }
             (Some(state), _) => self.finish(state).await?,
         }
-        if let Some(to) = to.filter(|to| annotation(&self.volume, NODE) != Some(to)) {
+        if let Some(to) = to.filter(|to| node_of(&self.volume) != Some(to)) {
             let state = self.begin(to, staying).await?;
             self.finish(state).await?;
         }
@@ -87,9 +84,9 @@ impl Mover<'_> {
     }
 
     /// Checks all that can be checked before a pod is disturbed, and points the volume at the target.
-    async fn begin(&mut self, to: &str, staying: &[&Value]) -> Result<Move> {
+    async fn begin(&mut self, to: &str, staying: &[&VolumeDetails]) -> Result<Move> {
         self.progress.show("Checking both nodes", "");
-        let source = annotation(&self.volume, NODE).unwrap_or_default();
+        let source = node_of(&self.volume).unwrap_or_default();
         let (from, to) = plan::places(&self.volume, &self.node(source).await?, &self.node(to).await?)?;
         for pod in self.pods(&from.node).await? {
             plan::check_pod(&pod, &self.volume, staying)?;
@@ -102,12 +99,11 @@ impl Mover<'_> {
         );
         let needs: Needs = self.ask(&from.node, &id, Step::Measure).await?;
         self.ask::<()>(&to.node, &id, Step::Check(needs.clone())).await?;
-        let (state, former) =
-            (Move { id, phase: Phase::Copying, from, to, needs }, Move::read(&self.volume)?);
+        let (state, former) = (Move { id, phase: Phase::Copying, from, to, needs }, move_of(&self.volume)?);
         self.patch(plan::patch(&self.volume, &state)).await.context("cannot begin the move")?;
         if let Some(former) = former {
             let (node, id) = (&plan::abandoned(&former).node, &former.id);
-            let copy = format!(".{}.{id}.*", name(&self.volume));
+            let copy = format!(".{}.{id}.*", self.volume.metadata.name);
             eprintln!(
                 "\r{}",
                 warning(&format!("When node {node} is back, delete {copy} in its local-volumes-dir."))
@@ -137,10 +133,10 @@ impl Mover<'_> {
             self.ask::<()>(node, id, step).await?;
             // They wait for a volume that will not come. None has started, so their node need not confirm their end.
             for pod in self.pods(other).await?.iter().filter(|pod| plan::is_replaced(pod)) {
-                let uid = Some(text(pod, "/metadata/uid").to_owned());
+                let uid = Some(pod.metadata.uid.to_string());
                 let at_once =
                     DeleteOptions { grace_period_seconds: Some(0), uid, ..DeleteOptions::default() };
-                let pod = Collection::core("pods").item(claim_of(&self.volume).0, name(pod));
+                let pod = Collection::core("pods").item(self.volume.claim().0, &pod.metadata.name);
                 match self.client.delete(&pod, &at_once).await {
                     Err(status) if !status.is_not_found() && !status.is_conflict() => {
                         bail!("{}", status.message)
@@ -154,7 +150,10 @@ impl Mover<'_> {
         // The volume works without that node, so its silence is no failure.
         let is_gone = self.client.find(&Collection::core("nodes").object(other)).await?.is_none();
         if is_gone || self.ask::<()>(other, id, Step::Discard).await.is_ok() {
-            let end = |volume: &Value| json!({"metadata": {"resourceVersion": volume["metadata"]["resourceVersion"], "annotations": {MOVE: null}}});
+            let end = |volume: &VolumeDetails| {
+                let version = &volume.metadata.resource_version;
+                json!({"metadata": {"resourceVersion": version, "annotations": {MOVE: null}}})
+            };
             self.update(&state, end).await?;
         }
         Ok(())
@@ -166,14 +165,14 @@ impl Mover<'_> {
         while began.elapsed() < LONG_LIMIT {
             self.refresh(state).await?;
             let pods = self.pods(node).await?;
-            for pod in pods.iter().filter(|pod| text(pod, "/metadata/deletionTimestamp").is_empty()) {
+            for pod in pods.iter().filter(|pod| pod.metadata.deletion_timestamp.is_none()) {
                 plan::check_pod(pod, &self.volume, &[])?;
                 self.evict(pod, false).await?;
             }
             if self.ask(node, &state.id, Step::Seal).await? {
                 return Ok(());
             }
-            let names = Vec::from_iter(pods.iter().map(name)).join(", ");
+            let names = Vec::from_iter(pods.iter().map(|pod| &*pod.metadata.name)).join(", ");
             self.progress.show(&format!("Waiting for pods on {node} to end"), &format!(": {names}"));
             tokio::time::sleep(PAUSE).await;
         }
@@ -201,28 +200,25 @@ impl Mover<'_> {
         Ok(())
     }
 
-    async fn node(&self, name: &str) -> Result<Value> {
+    async fn node(&self, name: &str) -> Result<NodeDetails> {
         let node = self.client.find(&Collection::core("nodes").object(name)).await?;
-        Ok(node.with_context(|| format!("there is no node {name}; see `kubectl get nodes`"))?.value())
+        let node = node.with_context(|| format!("there is no node {name}; see `kubectl get nodes`"))?;
+        Ok(NodeDetails::decode(&node))
     }
 
     /// The pods on a node that have the volume, or wait for it.
-    async fn pods(&self, node: &str) -> Result<Vec<Value>> {
-        let pods = Collection::core("pods").within(claim_of(&self.volume).0);
+    async fn pods(&self, node: &str) -> Result<Vec<PodDetails>> {
+        let pods = Collection::core("pods").within(self.volume.claim().0);
         let pods = self.client.list(&pods, &ListOptions::fields(format!("spec.nodeName={node}"))).await?;
-        Ok(pods
-            .items
-            .iter()
-            .map(|pod| pod.value())
-            .filter(|pod| plan::needs(pod, &self.volume, node))
-            .collect())
+        let pods = pods.items.iter().map(|pod| PodDetails::decode(pod));
+        Ok(pods.filter(|pod| plan::needs(pod, &self.volume, node)).collect())
     }
 
-    async fn evict(&self, pod: &Value, dry_run: bool) -> Result<()> {
-        let (namespace, name) = (claim_of(&self.volume).0, name(pod));
+    async fn evict(&self, pod: &PodDetails, dry_run: bool) -> Result<()> {
+        let (namespace, name) = (self.volume.claim().0, &*pod.metadata.name);
         let eviction = json!({
             "apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"namespace": namespace, "name": name},
-            "deleteOptions": {"preconditions": {"uid": pod["metadata"]["uid"]}},
+            "deleteOptions": {"preconditions": {"uid": pod.metadata.uid}},
         });
         let mut path = Collection::core("pods").item(namespace, name).sub("eviction").path();
         path.push_str(if dry_run { "?dryRun=All" } else { "" });
@@ -239,20 +235,21 @@ impl Mover<'_> {
 
     /// Reads the volume again; fails unless its move is still in this state.
     async fn refresh(&mut self, state: &Move) -> Result<()> {
-        self.volume = self.client.get(&persistent_volumes().object(name(&self.volume))).await?.value();
-        ensure!(Move::read(&self.volume)?.as_ref() == Some(state), "another command has changed this move");
+        self.volume =
+            decode(&*self.client.get(&persistent_volumes().object(&*self.volume.metadata.name)).await?);
+        ensure!(move_of(&self.volume)?.as_ref() == Some(state), "another command has changed this move");
         Ok(())
     }
 
     async fn patch(&mut self, patch: Value) -> Result<(), skep_object::Status> {
-        let target = persistent_volumes().object(name(&self.volume));
+        let target = persistent_volumes().object(&*self.volume.metadata.name);
         self.volume =
-            self.client.patch(&target, &Patch::Merge(patch), &WriteOptions::default()).await?.value();
+            decode(&*self.client.patch(&target, &Patch::Merge(patch), &WriteOptions::default()).await?);
         Ok(())
     }
 
     /// Changes the volume, if its move is still in this state.
-    async fn update(&mut self, state: &Move, patch: impl Fn(&Value) -> Value) -> Result<()> {
+    async fn update(&mut self, state: &Move, patch: impl Fn(&VolumeDetails) -> Value) -> Result<()> {
         for _ in 0..ATTEMPTS {
             self.refresh(state).await?;
             match self.patch(patch(&self.volume)).await {
@@ -285,6 +282,7 @@ impl Mover<'_> {
     }
 
     async fn post(&self, node: &str, path: &str, body: Bytes, limit: Duration) -> Result<Bytes> {
-        call(self.client, node, Method::POST, &format!("/{}/{path}", name(&self.volume)), body, limit).await
+        call(self.client, node, Method::POST, &format!("/{}/{path}", self.volume.metadata.name), body, limit)
+            .await
     }
 }

@@ -1,23 +1,22 @@
 //! Which volume and pods a move concerns, whether it may begin, and what it writes to the PersistentVolume.
 
-use super::{claim_of, command, name};
+use super::{command, move_of};
 use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::{Value, json};
-use skep_object::json::{annotation, list, text};
 use skep_object::local_moves::{MOVE, Move, Phase, VolumePlace};
-use skep_object::local_volumes::{LocalVolumes, NODE};
+use skep_object::local_volumes::{LocalVolumes, NODE, STATE};
 use skep_object::well_known::HOSTNAME;
-
-const HOST: &str = "/spec/nodeAffinity/required/nodeSelectorTerms/0/matchExpressions/0/values/0";
-
-fn is_bound(volume: &Value) -> bool {
-    text(volume, "/status/phase") == "Bound"
-}
+use skep_views::{NodeDetails, PodDetails, VolumeDetails};
 
 /// The volume with this name, or that of the claim with this name.
-pub(super) fn find<'a>(volumes: &'a [Value], namespace: &str, wanted: &str) -> Result<&'a Value> {
-    let is_wanted = |volume: &&Value| name(volume) == wanted || claim_of(volume) == (namespace, wanted);
-    volumes.iter().filter(is_wanted).max_by_key(|volume| is_bound(volume)).with_context(|| {
+pub(super) fn find<'a>(
+    volumes: &'a [VolumeDetails],
+    namespace: &str,
+    wanted: &str,
+) -> Result<&'a VolumeDetails> {
+    let is_wanted =
+        |volume: &&VolumeDetails| volume.metadata.name == wanted || volume.claim() == (namespace, wanted);
+    volumes.iter().filter(is_wanted).max_by_key(|volume| volume.is_bound()).with_context(|| {
         format!(
             "no claim {wanted} in namespace {namespace} has a local volume; see `kubectl skep volume list`"
         )
@@ -25,76 +24,77 @@ pub(super) fn find<'a>(volumes: &'a [Value], namespace: &str, wanted: &str) -> R
 }
 
 /// Where a node would have a volume.
-fn place(volume: &Value, node: &Value) -> Result<VolumePlace> {
-    let directory = LocalVolumes::read(node).with_context(|| {
-        format!(
-            "node {} offers no local volumes: set its local-volumes-dir, or see its agent's log",
-            name(node)
-        )
+fn place(volume: &VolumeDetails, node: &NodeDetails) -> Result<VolumePlace> {
+    let name = &node.metadata.name;
+    let directory = node.metadata.annotations.get(STATE).and_then(|state| serde_json::from_str(state).ok());
+    let directory: LocalVolumes = directory.with_context(|| {
+        format!("node {name} offers no local volumes: set its local-volumes-dir, or see its agent's log")
     })?;
     Ok(VolumePlace {
-        node: name(node).to_owned(),
-        hostname: node["metadata"]["labels"][HOSTNAME].as_str().unwrap_or(name(node)).to_owned(),
-        path: format!("{}/{}", directory.path.trim_end_matches('/'), name(volume)),
+        node: name.to_string(),
+        hostname: node.metadata.labels.get(HOSTNAME).unwrap_or(name).to_owned(),
+        path: format!("{}/{}", directory.path.trim_end_matches('/'), volume.metadata.name),
     })
 }
 
 /// The two places of a new move between these nodes.
-pub(super) fn places(volume: &Value, source: &Value, target: &Value) -> Result<(VolumePlace, VolumePlace)> {
-    let is_kept = is_bound(volume) && text(volume, "/metadata/deletionTimestamp").is_empty();
+pub(super) fn places(
+    volume: &VolumeDetails,
+    source: &NodeDetails,
+    target: &NodeDetails,
+) -> Result<(VolumePlace, VolumePlace)> {
+    let is_kept = volume.is_bound() && volume.metadata.deletion_timestamp.is_none();
     ensure!(
         is_kept,
         "volume {} has no claim, or is being deleted: only volumes of claims can move",
-        name(volume)
+        volume.metadata.name
     );
-    let (from, path) = (place(volume, source)?, text(volume, "/spec/local/path"));
+    let (from, path) = (place(volume, source)?, &*volume.spec.local_path);
     ensure!(
         from.path == path,
         "the volume is at {path}, outside of the local-volumes-dir of node {}: set that to its former value for the move",
         from.node
     );
     ensure!(
-        target["spec"]["unschedulable"] != true,
+        !target.spec.unschedulable,
         "node {0} takes no pods: run `kubectl uncordon {0}`",
-        name(target)
+        target.metadata.name
     );
-    Ok((VolumePlace { hostname: text(volume, HOST).to_owned(), ..from }, place(volume, target)?))
+    let hostname = volume.node_requirements().next().and_then(|requirement| requirement.values.first());
+    let hostname = hostname.map(ToString::to_string).unwrap_or_default();
+    Ok((VolumePlace { hostname, ..from }, place(volume, target)?))
 }
 
 /// The names of the claims of a pod, and whether each ends with the pod.
-fn claims(pod: &Value) -> impl Iterator<Item = (String, bool)> {
-    list(pod, "/spec/volumes").iter().filter_map(|volume| match volume["persistentVolumeClaim"]["claimName"]
-        .as_str()
-    {
-        Some(claim) => Some((claim.to_owned(), false)),
-        None => volume["ephemeral"]
-            .is_object()
-            .then(|| (format!("{}-{}", name(pod), text(volume, "/name")), true)),
+fn claims(pod: &PodDetails) -> impl Iterator<Item = (String, bool)> {
+    pod.spec.volumes.iter().filter_map(|volume| match &volume.claim_name {
+        Some(claim) => Some((claim.to_string(), false)),
+        None => volume.ephemeral.map(|_| (format!("{}-{}", pod.metadata.name, volume.name), true)),
     })
 }
 
 /// Whether a pod on this node has the volume, or waits for it.
-pub(super) fn needs(pod: &Value, volume: &Value, node: &str) -> bool {
-    is_bound(volume)
-        && text(pod, "/spec/nodeName") == node
-        && !matches!(text(pod, "/status/phase"), "Succeeded" | "Failed")
-        && claims(pod).any(|(claim, _)| claim == claim_of(volume).1)
+pub(super) fn needs(pod: &PodDetails, volume: &VolumeDetails, node: &str) -> bool {
+    volume.is_bound()
+        && pod.spec.node_name == node
+        && !pod.is_finished()
+        && claims(pod).any(|(claim, _)| claim == volume.claim().1)
 }
 
 /// Whether a controller replaces the pod when it is deleted.
-pub(super) fn is_replaced(pod: &Value) -> bool {
-    list(pod, "/metadata/ownerReferences").iter().any(|owner| owner["controller"] == true)
+pub(super) fn is_replaced(pod: &PodDetails) -> bool {
+    pod.metadata.controller().is_some()
 }
 
 /// Fails if a pod with the volume would not return on another node. `staying` are the local volumes that do not go there.
-pub(super) fn check_pod(pod: &Value, volume: &Value, staying: &[&Value]) -> Result<()> {
-    let ((namespace, own), pod_name) = (claim_of(volume), name(pod));
+pub(super) fn check_pod(pod: &PodDetails, volume: &VolumeDetails, staying: &[&VolumeDetails]) -> Result<()> {
+    let ((namespace, own), pod_name) = (volume.claim(), &pod.metadata.name);
     ensure!(
         is_replaced(pod),
         "no controller would replace pod {pod_name}: delete it first, and create it again later"
     );
     for (claim, is_ephemeral) in claims(pod) {
-        let stays = staying.iter().any(|other| is_bound(other) && claim_of(other) == (namespace, &claim));
+        let stays = staying.iter().any(|other| other.is_bound() && other.claim() == (namespace, &claim));
         match (is_ephemeral, claim == own) {
             (true, true) => bail!("claim {claim} ends with pod {pod_name}, so it cannot move"),
             (false, false) if stays => {
@@ -108,7 +108,7 @@ pub(super) fn check_pod(pod: &Value, volume: &Value, staying: &[&Value]) -> Resu
 
 /// The merge patch that brings a volume to the phase of a move. Pods go to the target from the start, but the volume belongs to
 /// the source until the copy is complete.
-pub(super) fn patch(volume: &Value, state: &Move) -> Value {
+pub(super) fn patch(volume: &VolumeDetails, state: &Move) -> Value {
     let (pods, owner) = match state.phase {
         Phase::Copying => (&state.to, &state.from),
         Phase::Copied | Phase::Moved => (&state.to, &state.to),
@@ -117,7 +117,7 @@ pub(super) fn patch(volume: &Value, state: &Move) -> Value {
     let here = json!({"key": HOSTNAME, "operator": "In", "values": [pods.hostname]});
     json!({
         "metadata": {
-            "resourceVersion": volume["metadata"]["resourceVersion"],
+            "resourceVersion": volume.metadata.resource_version,
             "annotations": {MOVE: json!(state).to_string(), NODE: owner.node},
         },
         "spec": {
@@ -133,16 +133,15 @@ pub(super) fn abandoned(state: &Move) -> &VolumePlace {
 }
 
 /// What is left to do of a volume's move, and the commands for it.
-pub(super) fn unfinished(volume: &Value) -> Option<String> {
-    annotation(volume, MOVE)?;
-    let Ok(Some(state)) = Move::read(volume) else {
+pub(super) fn unfinished(volume: &VolumeDetails) -> Option<String> {
+    let Ok(state) = move_of(volume).transpose()? else {
         return Some(format!(
             "The annotation {MOVE} of volume {} is damaged, or from a newer version.",
-            name(volume)
+            volume.metadata.name
         ));
     };
     let (finish, cancel) = (command(volume, Some(&state.to.node)), command(volume, None));
-    let (claim, other) = (claim_of(volume).1, &abandoned(&state).node);
+    let (claim, other) = (volume.claim().1, &abandoned(&state).node);
     Some(match state.phase {
         Phase::Copying => format!(
             "The pods of claim {claim} wait for its move. To finish it, run {finish}, and to call it off, run {cancel}"
@@ -163,13 +162,13 @@ pub(super) fn unfinished(volume: &Value) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skep_object::local_volumes::STATE;
+    use skep_views::FromTree as _;
 
-    fn volume(name: &str, claim: &str, phase: &str) -> Value {
-        json!({
+    fn volume(name: &str, claim: &str, phase: &str) -> VolumeDetails {
+        VolumeDetails::from_tree(&json!({
             "metadata": {"name": name}, "status": {"phase": phase},
             "spec": {"claimRef": {"namespace": "n", "name": claim}, "local": {"path": format!("/a/{name}")}},
-        })
+        }))
     }
 
     #[test]
@@ -179,7 +178,8 @@ mod tests {
             volume("pvc-2", "c", "Bound"),
             volume("pvc-3", "c", "Released"),
         ];
-        let found = |namespace, wanted| find(&all, namespace, wanted).ok().map(name);
+        let found =
+            |namespace, wanted| find(&all, namespace, wanted).ok().map(|volume| &*volume.metadata.name);
         assert_eq!(
             [found("n", "c"), found("n", "pvc-1"), found("other", "c")],
             [Some("pvc-2"), Some("pvc-1"), None]
@@ -190,16 +190,21 @@ mod tests {
     fn a_move_begins_only_between_nodes_that_can_have_the_volume() {
         let node = |name: &str| {
             let state = json!({"path": format!("/{name}/"), "free": "1Gi"}).to_string();
-            json!({"metadata": {"name": name, "annotations": {STATE: state}}})
+            NodeDetails::from_tree(&json!({"metadata": {"name": name, "annotations": {STATE: state}}}))
         };
         let (bound, mut cordoned) = (volume("pvc-1", "c", "Bound"), node("b"));
         assert_eq!(places(&bound, &node("a"), &node("b")).unwrap().1.path, "/b/pvc-1");
-        cordoned["spec"] = json!({"unschedulable": true});
+        cordoned.spec.unschedulable = true;
         for (volume, source, target, expected) in [
             (&volume("pvc-1", "c", "Released"), node("a"), node("b"), "has no claim"),
             (&bound, node("c"), node("b"), "outside of"),
             (&bound, node("a"), cordoned, "uncordon b"),
-            (&bound, node("a"), json!({"metadata": {"name": "b"}}), "offers no local volumes"),
+            (
+                &bound,
+                node("a"),
+                NodeDetails::from_tree(&json!({"metadata": {"name": "b"}})),
+                "offers no local volumes",
+            ),
         ] {
             let error = places(volume, &source, &target).unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");
@@ -208,22 +213,22 @@ mod tests {
 
     #[test]
     fn only_pods_that_return_are_evicted() {
-        let mut pod = json!({
+        let mut pod = PodDetails::from_tree(&json!({
             "metadata": {"name": "p", "ownerReferences": [{"controller": true}]},
             "spec": {"nodeName": "a", "volumes": [
                 {"persistentVolumeClaim": {"claimName": "c"}}, {"persistentVolumeClaim": {"claimName": "d"}},
                 {"name": "e", "ephemeral": {}},
             ]},
-        });
+        }));
         let [own, second, ephemeral] = ["c", "d", "p-e"].map(|claim| volume("pvc-1", claim, "Bound"));
         assert!(needs(&pod, &own, "a") && !needs(&pod, &own, "b"));
         assert!(!needs(&pod, &volume("pvc-1", "c", "Released"), "a"), "the name is another claim's by now");
         let refusal =
-            |pod: &Value, volume, staying| check_pod(pod, volume, &[staying]).unwrap_err().to_string();
+            |pod: &PodDetails, volume, staying| check_pod(pod, volume, &[staying]).unwrap_err().to_string();
         check_pod(&pod, &own, &[&ephemeral]).unwrap();
         assert!(refusal(&pod, &own, &second).contains("name both"));
         assert!(refusal(&pod, &ephemeral, &ephemeral).contains("cannot move"));
-        pod["metadata"]["ownerReferences"] = json!([]);
+        pod.metadata.owner_references = [].into();
         assert!(refusal(&pod, &own, &ephemeral).contains("no controller"));
     }
 }

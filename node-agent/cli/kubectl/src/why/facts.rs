@@ -1,17 +1,19 @@
 //! Reads what a diagnosis needs: first about the target, then about the dependencies that this reveals.
 
-use crate::agents::{self, HOUR, in_time};
+use crate::agents::{self, HOUR};
 use crate::{network, trace};
 use anyhow::{Result, bail};
 use futures::StreamExt as _;
 use futures::future::{join, join_all};
 use jiff::Timestamp;
-use serde_json::Value;
 use skep_client::{Client as _, ClientExt as _, Collection, HttpClient, ListOptions};
 use skep_diagnosis::{Facts, MissingFacts, Namespace, Node, Target, TargetKind, wanted};
-use skep_object::{Status, json};
+use skep_object::{Object, Status};
 use skep_reports::ServiceName;
+use skep_views::ingress::{Ingress, IngressSpec};
+use skep_views::{NodeDetails, Text, View as _};
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
 
@@ -36,22 +38,44 @@ const PAGES: usize = 40;
 const NODE_ROLE: &str = "skep:traffic-viewer";
 const NAMESPACE_ROLE: &str = "view";
 
+skep_views::views! {
+    struct HttpRoute: View {
+        rules: Box<[RouteRule]> = "spec" / "rules",
+    }
+
+    struct RouteRule {
+        backends: Box<[RouteBackend]> = "backendRefs",
+    }
+
+    struct RouteBackend {
+        kind: Option<Text> = "kind",
+        namespace: Option<Text> = "namespace",
+        name: Text = "name",
+    }
+}
+
 pub(super) async fn gather(client: &HttpClient, target: &Target) -> Result<Facts> {
-    let route = route(client, target).await?;
-    let mut facts = Facts { backends: services_of(&route["spec"], &target.namespace), ..Facts::default() };
-    check_certificates(client, &route, &mut facts).await;
+    let mut facts = Facts::default();
+    match route(client, target).await? {
+        Some(object) if target.kind == TargetKind::Ingress => {
+            let ingress = Ingress::decode(&object);
+            facts.backends = ingress_services(&ingress.spec, &target.namespace);
+            check_certificates(client, &ingress, &mut facts).await;
+        }
+        Some(object) => facts.backends = route_services(&HttpRoute::decode(&object), &target.namespace),
+        None => {}
+    }
     facts.now = Timestamp::now();
-    let add = |node: &Value| {
-        drop(facts.nodes.insert(json::text(node, "/metadata/name").to_owned(), Node::read(node)))
+    let add = |node: &Object| {
+        drop(facts.nodes.insert(node.meta().name.to_string(), Node::read(&NodeDetails::decode(node))))
     };
     if let Err(status) = list(client, &Collection::core("nodes"), "", add).await {
         facts.unseen.push(missing("The nodes and their traffic", &status, NODE_ROLE));
     }
     in_rounds(&mut facts, target, async |next, facts| read(client, next, TIMEOUT, facts).await).await;
     add_exclusions(client, &mut facts).await;
-    let late = Some(Err(agents::late(TIMEOUT).message));
     let alive = || facts.nodes.iter().filter(|(_, node)| node.history.is_some() && !node.is_lost());
-    if alive().any(|(_, node)| node.history == late) {
+    if alive().any(|(_, node)| node.is_late) {
         // All are asked again, since their figures must end at the same time.
         let nodes = alive().map(|(name, _)| name.clone()).collect();
         read(client, MissingFacts { nodes, ..MissingFacts::default() }, PATIENCE, &mut facts).await;
@@ -86,24 +110,25 @@ async fn in_rounds(facts: &mut Facts, target: &Target, mut read: impl AsyncFnMut
 
 async fn read(client: &HttpClient, wanted: MissingFacts, limit: Duration, facts: &mut Facts) {
     let histories =
-        join_all(wanted.nodes.iter().map(|node| in_time(limit, agents::history(client, node, HOUR, STEP))));
+        join_all(wanted.nodes.iter().map(|node| timeout(limit, agents::history(client, node, HOUR, STEP))));
     let namespaces = futures::stream::iter(wanted.namespaces).map(|name| namespace(client, name));
     let (histories, namespaces) = join(histories, namespaces.buffered(4).collect::<Vec<_>>()).await;
     // The clock of the user's machine may be wrong.
-    let timelines = histories.iter().flatten().filter_map(|history| history.timeline.as_ref());
+    let timelines = histories.iter().flatten().flatten().filter_map(|history| history.timeline.as_ref());
     let mut clocks = Vec::from_iter(timelines.filter_map(|timeline| timeline.at.parse::<Timestamp>().ok()));
     clocks.sort();
     facts.now = clocks.get(clocks.len() / 2).copied().unwrap_or(facts.now);
     for (name, history) in wanted.nodes.iter().zip(histories) {
-        match (history, facts.nodes.get_mut(name)) {
+        let Some(node) = facts.nodes.get_mut(name) else { continue };
+        node.is_late = history.is_err();
+        node.history = Some(match history.unwrap_or_else(|_| Err(agents::late(limit))) {
             // That says nothing about the node.
-            (Err(failure), Some(node)) if failure.is_forbidden => {
+            Err(failure) if failure.is_forbidden => {
                 node.is_forbidden = true;
-                node.history = Some(Err(format!("reading traffic needs the ClusterRole {NODE_ROLE}")));
+                Err(format!("reading traffic needs the ClusterRole {NODE_ROLE}"))
             }
-            (history, Some(node)) => node.history = Some(history.map_err(|failure| failure.message)),
-            (_, None) => {}
-        }
+            history => history.map_err(|failure| failure.message),
+        });
     }
     for (name, namespace, unseen) in namespaces {
         facts.namespaces.insert(name, namespace);
@@ -142,7 +167,7 @@ async fn namespace(client: &HttpClient, name: String) -> (String, Namespace, Opt
     let (mut namespace, mut failed, mut failure) = (Namespace::default(), Vec::new(), None);
     for (collection, fields) in namespace_lists() {
         let resource = collection.resource.to_string();
-        let add = |object: &Value| namespace.add(&resource, object);
+        let add = |object: &Object| namespace.add(&resource, &object.value());
         if let Err(status) = list(client, &collection.within(name.as_str()), fields, add).await {
             failed.push(resource);
             failure = Some(status);
@@ -168,12 +193,12 @@ async fn list(
     client: &HttpClient,
     collection: &Collection,
     fields: &str,
-    mut add: impl FnMut(&Value),
+    mut add: impl FnMut(&Object),
 ) -> Result<(), Status> {
     let mut options = ListOptions { limit: PAGE, ..ListOptions::fields(fields) };
     for _ in 0..PAGES {
         let page = client.list(collection, &options).await?;
-        page.items.iter().for_each(|object| add(&object.value()));
+        page.items.iter().for_each(|object| add(object));
         options.continue_token = page.continue_token;
         if options.continue_token.is_none() {
             return Ok(());
@@ -191,11 +216,11 @@ fn routes(kind: TargetKind) -> Option<Collection> {
     }
 }
 
-/// The object of an Ingress or route, and null for other targets.
-async fn route(client: &HttpClient, target: &Target) -> Result<Value> {
-    let Some(collection) = routes(target.kind) else { return Ok(Value::Null) };
+/// The object of an Ingress or route, and none for other targets.
+async fn route(client: &HttpClient, target: &Target) -> Result<Option<Arc<Object>>> {
+    let Some(collection) = routes(target.kind) else { return Ok(None) };
     match client.find(&collection.item(&target.namespace, &target.name)).await {
-        Ok(Some(route)) => Ok(route.value().clone()),
+        Ok(Some(route)) => Ok(Some(route)),
         Ok(None) => bail!("namespace {} has no {target}; set another namespace with -n", target.namespace),
         Err(status) => {
             bail!("cannot read {target}: {}; ask about one of its Services instead", status.message)
@@ -204,9 +229,9 @@ async fn route(client: &HttpClient, target: &Target) -> Result<Value> {
 }
 
 /// Asks the gateway for the certificates of an Ingress' first hosts.
-async fn check_certificates(client: &HttpClient, ingress: &Value, facts: &mut Facts) {
-    let Ok(address) = json::text(ingress, "/status/loadBalancer/ingress/0/ip").parse() else { return };
-    let hosts = json::list(ingress, "/spec/tls").iter().flat_map(|tls| json::texts(tls, "hosts"));
+async fn check_certificates(client: &HttpClient, ingress: &Ingress, facts: &mut Facts) {
+    let Some(address) = ingress.addresses.first().and_then(|one| one.ip.parse().ok()) else { return };
+    let hosts = ingress.spec.tls.iter().flat_map(|tls| &tls.hosts).map(Text::as_str);
     let check =
         |host| async move { (host, timeout(TIMEOUT, trace::certificate_fault(client, host, address)).await) };
     let checks = Vec::from_iter(hosts.filter(|host| !host.starts_with('*')).take(HOSTS).map(check));
@@ -219,18 +244,19 @@ async fn check_certificates(client: &HttpClient, ingress: &Value, facts: &mut Fa
     }
 }
 
-fn services_of(spec: &Value, namespace: &str) -> BTreeSet<ServiceName> {
-    let rules = || json::list(spec, "rules").iter();
-    let paths = rules().flat_map(|rule| json::list(rule, "/http/paths")).map(|path| &path["backend"]);
-    let of_ingress = paths.chain([&spec["defaultBackend"]]).map(|backend| &backend["service"]);
-    let of_route = rules().flat_map(|rule| json::list(rule, "backendRefs"));
-    let services =
-        of_ingress.chain(of_route).filter(|one| one["kind"].as_str().is_none_or(|kind| kind == "Service"));
-    let name = |one: &Value| {
-        let namespace = one["namespace"].as_str().unwrap_or(namespace).to_owned();
-        Some(ServiceName { namespace, name: one["name"].as_str()?.to_owned() })
+fn ingress_services(spec: &IngressSpec, namespace: &str) -> BTreeSet<ServiceName> {
+    let backends = spec.rules.iter().flat_map(|rule| &rule.paths).map(|path| &path.backend);
+    let services = backends.chain(&spec.default_backend).filter_map(|backend| backend.service.as_ref());
+    services.map(|one| ServiceName { namespace: namespace.to_owned(), name: one.name.to_string() }).collect()
+}
+
+fn route_services(route: &HttpRoute, namespace: &str) -> BTreeSet<ServiceName> {
+    let backends = route.rules.iter().flat_map(|rule| &rule.backends);
+    let name = |one: &RouteBackend| ServiceName {
+        namespace: one.namespace.as_deref().unwrap_or(namespace).to_owned(),
+        name: one.name.to_string(),
     };
-    services.filter_map(name).collect()
+    backends.filter(|one| one.kind.as_ref().is_none_or(|kind| kind == "Service")).map(name).collect()
 }
 
 #[cfg(test)]
@@ -239,6 +265,7 @@ mod tests {
     use serde_json::json;
     use skep_client::node_keys::TRAFFIC_PATHS;
     use skep_reports::{Figures, FlowHistory, Interval, Measure, Peer, Subject, Timeline};
+    use skep_views::FromTree as _;
 
     /// The default roles in the format of the API server's tables.
     const ROLES: &str = concat!(
@@ -308,7 +335,10 @@ mod tests {
         let ready = json!({"conditions": [{"type": "Ready", "status": "True"}]});
         let mut facts = Facts::default();
         for (namespace, index) in (0..=30).flat_map(|namespace| (0..4).map(move |index| (namespace, index))) {
-            facts.nodes.insert(format!("n{namespace}-{index}"), Node::read(&json!({"status": ready})));
+            facts.nodes.insert(
+                format!("n{namespace}-{index}"),
+                Node::read(&NodeDetails::from_tree(&json!({"status": ready}))),
+            );
         }
         let read = async |next: MissingFacts, facts: &mut Facts| {
             for name in next.nodes {
@@ -349,16 +379,17 @@ mod tests {
 
     #[test]
     fn ingresses_and_routes_lead_to_their_services() {
-        let names = |spec| {
-            Vec::from_iter(services_of(&spec, "d").into_iter().map(|one| one.namespace + "/" + &one.name))
+        let names = |all: BTreeSet<ServiceName>| {
+            Vec::from_iter(all.into_iter().map(|one| one.namespace + "/" + &one.name))
         };
         let paths =
             json!([{"backend": {"service": {"name": "a"}}}, {"backend": {"resource": {"name": "x"}}}]);
         let ingress =
             json!({"defaultBackend": {"service": {"name": "b"}}, "rules": [{"http": {"paths": paths}}]});
-        assert_eq!(names(ingress), ["d/a", "d/b"]);
+        assert_eq!(names(ingress_services(&IngressSpec::from_tree(&ingress), "d")), ["d/a", "d/b"]);
         let references =
             json!([{"name": "a", "namespace": "e", "kind": "Service"}, {"name": "x", "kind": "Other"}]);
-        assert_eq!(names(json!({"rules": [{"backendRefs": references}]})), ["e/a"]);
+        let route = HttpRoute::from_tree(&json!({"spec": {"rules": [{"backendRefs": references}]}}));
+        assert_eq!(names(route_services(&route, "d")), ["e/a"]);
     }
 }
