@@ -18,3 +18,4 @@ pub use answer::{Answer, Cause, Kind, Verdict};
 pub use facts::{Facts, Namespace, Node, Target, TargetKind, workload_of};
 pub use loss::{LossyPath, lossy_paths, suggests_loss};
 pub use search::{MissingFacts, diagnose, wanted};
+pub use words::listed;

@@ -20,7 +20,7 @@ pub(crate) fn clock(now: Timestamp, age: f64) -> String {
 }
 
 /// `a and b`, or `a, b and 98 more`.
-pub(crate) fn listed(names: impl IntoIterator<Item = impl ToString>) -> String {
+pub fn listed(names: impl IntoIterator<Item = impl ToString>) -> String {
     let names = Vec::from_iter(names.into_iter().map(|name| name.to_string()));
     match names.as_slice() {
         [] => String::new(),

@@ -2,12 +2,10 @@
 
 use jiff::Timestamp;
 use skep_base::cidr::{self, IpNet};
+use skep_diagnosis::listed;
 use skep_reports::UnreachablePeer;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-
-/// Maximum number of names in a list.
-const MAX_NAMES: usize = 3;
 
 /// Maximum number of machines in the table.
 const MAX_ROWS: usize = 10;
@@ -87,18 +85,6 @@ pub(crate) fn never_answered<'a>(findings: impl Iterator<Item = Finding<'a>>) ->
             listed(&peers)
         )
     })
-}
-
-/// `a and b`, or `a, b and 98 more`.
-fn listed(names: &BTreeSet<&str>) -> String {
-    let first = Vec::from_iter(names.iter().copied().take(MAX_NAMES));
-    match first.split_last() {
-        Some((_, others)) if names.len() > MAX_NAMES => {
-            format!("{} and {} more", others.join(", "), names.len() - others.len())
-        }
-        Some((last, others)) if !others.is_empty() => format!("{} and {last}", others.join(", ")),
-        _ => first.concat(),
-    }
 }
 
 #[cfg(test)]
