@@ -1,7 +1,8 @@
 //! Objects that every namespace has: the ServiceAccount `default` and the ConfigMap `kube-root-ca.crt`.
 
 use crate::Context;
-use crate::runtime::{Key, Outcome, Queue, enqueue, enqueue_objects, work};
+use crate::reconcile::work_with;
+use crate::runtime::{Key, Outcome, Queue, enqueue, enqueue_objects};
 use serde_json::{Value, json};
 use skep_client::{Client, Collection, Informer, WriteOptions};
 use skep_object::Status;
@@ -72,10 +73,13 @@ impl NamespaceObject {
             matching.map(|o| Key::new("", &o.meta().namespace)).into_iter().collect()
         });
         let shared = Arc::new((self, present.clone()));
-        work(controller, &queue, 1, move |key| {
-            let shared = shared.clone();
-            async move { shared.0.reconcile(&key.name, &shared.1).await }
-        });
+        work_with(
+            controller,
+            &queue,
+            1,
+            &shared,
+            |it, key| async move { it.0.reconcile(&key.name, &it.1).await },
+        );
     }
 
     async fn reconcile(&self, namespace: &str, present: &Informer) -> Outcome {

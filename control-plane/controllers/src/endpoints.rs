@@ -4,7 +4,8 @@
 use crate::Context;
 use crate::changes::Changes;
 use crate::endpointslice::enqueue_services_of_pods;
-use crate::runtime::{CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, enqueue, enqueue_objects, work};
+use crate::reconcile::{ignore_missing, work_with};
+use crate::runtime::{CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, enqueue, enqueue_objects};
 use crate::services::{addresses, endpoint_labels, hostname, port_numbers, ports_of, target_ref};
 use crate::subsets::{self, Address, Subset, repack, truncate};
 use crate::trigger_times::{self, TriggerTimes};
@@ -12,7 +13,7 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use skep_client::{Client, DeleteOptions, Informer, WriteOptions};
 use skep_object::json::list;
-use skep_object::{Object, Status, well_known};
+use skep_object::{Object, well_known};
 use skep_views::collections::ENDPOINTS;
 use skep_views::{PodObject, ServiceObject};
 use std::collections::{BTreeMap, HashSet};
@@ -72,10 +73,7 @@ pub(crate) fn start(context: &Context) {
         noted.changes.note(key, pod);
         noted.times.note(key, change);
     });
-    work("endpoints", &queue, 5, move |key| {
-        let controller = controller.clone();
-        async move { controller.reconcile(&key).await }
-    });
+    work_with("endpoints", &queue, 5, &controller, |it, key| async move { it.reconcile(&key).await });
 }
 
 impl Controller {
@@ -91,7 +89,7 @@ impl Controller {
                 |e: &Arc<Object>| e.meta().labels.get(MANAGED_BY.0).is_some_and(|m| **m == *MANAGED_BY.1);
             if present.is_some_and(|present| gone || ours(&present)) {
                 let target = endpoints.object(&*key.name);
-                ignore_missing(self.client.delete(&target, &DeleteOptions::default()).await.map(|_| ()))?;
+                ignore_missing(self.client.delete(&target, &DeleteOptions::default()).await)?;
             }
             self.gone.lock().remove(key);
             self.times.forget(key);
@@ -129,10 +127,6 @@ impl Controller {
         self.changes.settle(key, Settled { revisions, digest });
         Ok(None)
     }
-}
-
-fn ignore_missing(result: Result<(), Status>) -> Result<(), Status> {
-    result.or_else(|status| if status.is_not_found() { Ok(()) } else { Err(status) })
 }
 
 /// The desired object; `None` if it is up to date. `differs` says that the addresses of the old one are known to be others.

@@ -3,7 +3,8 @@
 //! The wall clock may be ahead, so an object ages by the monotonic clock while this leader sees it. Its age before that counts only once
 //! the wall clock has settled.
 
-use crate::runtime::{Key, Outcome, Queue, enqueue_objects, work};
+use crate::reconcile::{ignore_races, work_with};
+use crate::runtime::{Key, Outcome, Queue, enqueue_objects};
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use skep_base::clock;
@@ -52,10 +53,7 @@ impl Expiry {
         let queue = Queue::default();
         enqueue_objects(&self.objects, &queue);
         let shared = Arc::new((self, Mutex::default()));
-        work(name, &queue, 1, move |key| {
-            let shared = shared.clone();
-            async move { shared.0.reconcile(&shared.1, &key).await }
-        });
+        work_with(name, &queue, 1, &shared, |it, key| async move { it.0.reconcile(&it.1, &key).await });
     }
 
     async fn reconcile(&self, all: &Mutex<HashMap<Key, AgeTimer>>, key: &Key) -> Outcome {
@@ -77,10 +75,8 @@ impl Expiry {
         let (uid, revision) = (Some(uid.to_string()), Some(object.revision()));
         let options =
             DeleteOptions { uid, revision, propagation: self.propagation, ..DeleteOptions::default() };
-        match self.client.delete(&self.collection.item(&key.namespace, &key.name), &options).await {
-            Err(status) if !status.is_not_found() && !status.is_conflict() => Err(status),
-            _ => Ok(None),
-        }
+        ignore_races(self.client.delete(&self.collection.item(&key.namespace, &key.name), &options).await)
+            .map(|()| None)
     }
 }
 

@@ -1,6 +1,7 @@
 //! Creates, deletes and patches pods for a controller, with events.
 
 use crate::claim::{Claims, adoption, claim, release};
+use crate::reconcile::record_write;
 use crate::runtime::{Key, ObservedWrites};
 use futures::future::join_all;
 use serde_json::Value;
@@ -125,14 +126,11 @@ impl PodWriter {
 
     /// Patches a pod if it still exists.
     pub(crate) async fn patch(&self, key: &Key, name: &str, patch: Value) -> Result<(), Status> {
-        match self.client.patch(&pod(key, name), &Patch::Strategic(patch), &WriteOptions::default()).await {
-            Ok(pod) => {
-                self.writes.record(key, pod.revision());
-                Ok(())
-            }
-            Err(status) if status.is_not_found() => Ok(()),
-            Err(status) => Err(status),
-        }
+        record_write(
+            &self.writes,
+            key,
+            self.client.patch(&pod(key, name), &Patch::Strategic(patch), &WriteOptions::default()).await,
+        )
     }
 }
 

@@ -3,6 +3,7 @@
 //! In between, each write updates the usage in its own transaction. A recalculated usage is therefore only written if the quota has
 //! not changed since.
 
+use crate::reconcile::work_with;
 use crate::runtime::{self, Key, Outcome, Queue};
 use crate::{Context, ManagedResource};
 use serde_json::Value;
@@ -158,10 +159,7 @@ pub(crate) fn start(context: &Context) {
         quotas,
         resources: context.config.resources.clone(),
     });
-    runtime::work(NAME, &queue, 2, move |key| {
-        let controller = controller.clone();
-        async move { controller.recalculate(key).await }
-    });
+    work_with(NAME, &queue, 2, &controller, |it, key| async move { it.recalculate(key).await });
 }
 
 #[cfg(test)]

@@ -3,10 +3,11 @@
 
 use crate::Context;
 use crate::authority::{AccountToken, Authority};
-use crate::runtime::{Key, Outcome, Queue, enqueue, work};
+use crate::reconcile::{ignore_missing, ignore_races, work_with};
+use crate::runtime::{Key, Outcome, Queue, enqueue};
 use base64::{Engine, engine::general_purpose::STANDARD};
 use serde_json::Value;
-use skep_client::{Client, DeleteOptions, Informer, WriteOptions};
+use skep_client::{Client, ClientExt, DeleteOptions, Informer, WriteOptions};
 use skep_object::token_secret::{ACCOUNT, TYPE};
 use skep_object::well_known::SERVICE_ACCOUNT_UID;
 use skep_object::{Object, Status};
@@ -41,10 +42,7 @@ pub(crate) fn start(context: &Context) {
         authority: context.config.authority.clone(),
         root_ca: context.config.root_ca.clone(),
     });
-    work("serviceaccount-token", &queue, 1, move |key| {
-        let worker = worker.clone();
-        async move { worker.reconcile(&key).await }
-    });
+    work_with("serviceaccount-token", &queue, 1, &worker, |it, key| async move { it.reconcile(&key).await });
 }
 
 /// Name of the service account that a Secret belongs to, and its uid if specified.
@@ -65,10 +63,7 @@ async fn remove_references(client: &dyn Client, accounts: &Informer, secret: &Ke
             continue;
         }
         let target = SERVICE_ACCOUNTS.item(&secret.namespace, &account.meta().name);
-        match client.update(&target, tree, &WriteOptions::default()).await {
-            Err(status) if !status.is_not_found() => return Err(status),
-            _ => {}
-        }
+        ignore_missing(client.update(&target, tree, &WriteOptions::default()).await)?;
     }
     Ok(None)
 }
@@ -90,16 +85,12 @@ impl Worker {
         let Some((name, uid)) = account_of(&tree) else { return Ok(None) };
         let target = SECRETS.item(&key.namespace, &key.name);
         // The informer may be outdated, and a wrong answer would delete the Secret.
-        let account = match self.client.get(&SERVICE_ACCOUNTS.item(&key.namespace, &name)).await {
-            Ok(account) => Some(account),
-            Err(status) if status.is_not_found() => None,
-            Err(status) => return Err(status),
-        };
+        let account = self.client.find(&SERVICE_ACCOUNTS.item(&key.namespace, &name)).await?;
         let account = account.filter(|account| uid.is_empty() || *account.meta().uid == *uid);
         let Some(account) = account else {
             let options =
                 DeleteOptions { uid: Some(secret.meta().uid.to_string()), ..DeleteOptions::default() };
-            return ignore_races(self.client.delete(&target, &options).await.map(drop));
+            return ignore_races(self.client.delete(&target, &options).await).map(|()| None);
         };
         let account = AccountToken {
             namespace: &key.namespace,
@@ -110,18 +101,10 @@ impl Worker {
         let token = || self.authority.token(&account).map_err(Status::internal);
         match completed(tree, &account, &self.root_ca, token)? {
             Some(tree) => {
-                ignore_races(self.client.update(&target, tree, &WriteOptions::default()).await.map(drop))
+                ignore_races(self.client.update(&target, tree, &WriteOptions::default()).await).map(|()| None)
             }
             None => Ok(None),
         }
-    }
-}
-
-/// After a conflict the informer's next event causes another attempt.
-fn ignore_races(done: Result<(), Status>) -> Outcome {
-    match done {
-        Err(status) if !status.is_conflict() && !status.is_not_found() => Err(status),
-        _ => Ok(None),
     }
 }
 

@@ -8,7 +8,8 @@ mod plan;
 mod status;
 
 use crate::objects::reference;
-use crate::runtime::{Key, Outcome, Queue, enqueue, work};
+use crate::reconcile::{record_events, work_with};
+use crate::runtime::{Key, Outcome, Queue, enqueue};
 use crate::{Context, ManagedResource};
 use jiff::Timestamp;
 use limits::History;
@@ -75,9 +76,8 @@ pub(crate) fn start(context: &Context) {
         }
         Vec::new()
     });
-    work("horizontalpodautoscaler", &queue, 5, move |key| {
-        let controller = controller.clone();
-        async move { controller.reconcile(&key).await }
+    work_with("horizontalpodautoscaler", &queue, 5, &controller, |it, key| async move {
+        it.reconcile(&key).await
     });
 }
 
@@ -113,12 +113,7 @@ impl Controller {
         {
             self.events.warning(&about, "FailedUpdateStatus", status.message);
         }
-        for (warning, reason, message) in update.events {
-            match warning {
-                true => self.events.warning(&about, reason, message),
-                false => self.events.normal(&about, reason, message),
-            }
-        }
+        record_events(&self.events, &about, &update.events);
         Ok(Some(self.period))
     }
 

@@ -3,6 +3,7 @@
 mod plan;
 
 use crate::Context;
+use crate::reconcile::ignore_races;
 use crate::runtime::{Key, Outcome, Queue, enqueue, work};
 use jiff::Timestamp;
 use serde_json::Value;
@@ -71,10 +72,7 @@ async fn clean(client: &Arc<dyn Client>, secrets: &Informer, key: &Key) -> Outco
             let options =
                 DeleteOptions { uid: Some(secret.meta().uid.to_string()), ..DeleteOptions::default() };
             let target = SECRETS.item(&key.namespace, &key.name);
-            match client.delete(&target, &options).await {
-                Err(status) if !status.is_not_found() && !status.is_conflict() => Err(status),
-                _ => Ok(None),
-            }
+            ignore_races(client.delete(&target, &options).await).map(|()| None)
         }
     }
 }
@@ -86,10 +84,7 @@ async fn sign(client: &Arc<dyn Client>, secrets: &Informer, published: &Informer
     let tokens: Vec<Value> = secrets.namespace(TOKEN_NAMESPACE).iter().map(|secret| secret.value()).collect();
     if let Some(map) = plan::with_signatures(map.value(), &tokens, Timestamp::now()) {
         let target = CONFIG_MAPS.item(&key.namespace, &key.name);
-        match client.update(&target, map, &WriteOptions::default()).await {
-            Err(status) if !status.is_not_found() && !status.is_conflict() => return Err(status),
-            _ => {}
-        }
+        ignore_races(client.update(&target, map, &WriteOptions::default()).await)?;
     }
     Ok(None)
 }

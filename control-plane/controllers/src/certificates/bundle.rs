@@ -2,6 +2,7 @@
 
 use crate::Context;
 use crate::objects::hex;
+use crate::reconcile::ignore_missing;
 use crate::runtime::{Key, Outcome, Queue, enqueue, work};
 use ring::digest::{SHA256, digest};
 use serde_json::json;
@@ -79,10 +80,7 @@ impl Publisher {
         }
         for other in self.bundles.filter(|bundle| has_signer(bundle) && *bundle.meta().name != *name) {
             let target = CLUSTER_TRUST_BUNDLES.object(&*other.meta().name);
-            match self.client.delete(&target, &DeleteOptions::default()).await {
-                Err(status) if !status.is_not_found() => return Err(status),
-                _ => {}
-            }
+            ignore_missing(self.client.delete(&target, &DeleteOptions::default()).await)?;
         }
         Ok(None)
     }

@@ -9,7 +9,8 @@ pub(crate) mod pods;
 use crate::Context;
 use crate::authority::Authority;
 use crate::expiry::Expiry;
-use crate::runtime::{Key, Outcome, Queue, enqueue, enqueue_objects, work};
+use crate::reconcile::{ignore_races, work_with};
+use crate::runtime::{Key, Outcome, Queue, enqueue, enqueue_objects};
 use addresses::NodeAddresses;
 use jiff::Timestamp;
 use nodes::ForeignAddresses;
@@ -38,10 +39,7 @@ pub(crate) fn start_approver(context: &Context) {
         approver.addresses.update(change);
         change.latest().map_or_else(Vec::new, |node| approver.waiting_for(&node.meta().name))
     });
-    work("csrapproving", &queue, 1, move |key| {
-        let worker = worker.clone();
-        async move { worker.approve(&key).await }
-    });
+    work_with("csrapproving", &queue, 1, &worker, |it, key| async move { it.approve(&key).await });
 }
 
 /// Starts the signer.
@@ -49,10 +47,7 @@ pub(crate) fn start_signer(context: &Context) {
     let worker = Worker::new(context);
     let queue = Queue::default();
     enqueue_objects(&worker.informer, &queue);
-    work("csrsigning", &queue, 1, move |key| {
-        let worker = worker.clone();
-        async move { worker.sign(&key).await }
-    });
+    work_with("csrsigning", &queue, 1, &worker, |it, key| async move { it.sign(&key).await });
 }
 
 /// Starts the cleaner.
@@ -210,11 +205,7 @@ impl Worker {
 
     async fn write(&self, key: &Key, subresource: &'static str, tree: Value) -> Outcome {
         let target = CERTIFICATE_SIGNING_REQUESTS.object(key.name.clone()).sub(subresource);
-        match self.client.update(&target, tree, &WriteOptions::default()).await {
-            // After a conflict the informer's next event causes another attempt.
-            Err(status) if !status.is_conflict() && !status.is_not_found() => Err(status),
-            _ => Ok(None),
-        }
+        ignore_races(self.client.update(&target, tree, &WriteOptions::default()).await).map(|()| None)
     }
 }
 

@@ -6,13 +6,12 @@ mod plan;
 
 use crate::Context;
 use crate::objects::{controlled_by, reference};
-use crate::runtime::{
-    CACHE_RETRY, Key, MAX_DELAY, ObservedWrites, Outcome, Queue, enqueue_controllers, work,
-};
+use crate::reconcile::{StatusWriter, record_events, work_with};
+use crate::runtime::{CACHE_RETRY, Key, MAX_DELAY, ObservedWrites, Outcome, Queue, enqueue_controllers};
 use jiff::Timestamp;
 use missed::until_next;
 use model::{API_VERSION, CronJob, CronStatus, KIND, job_reference};
-use plan::{Event, Input, Start, plan};
+use plan::{Input, Start, plan};
 use skep_client::{
     Client, ClientExt, DeleteOptions, Informer, Propagation, Recorder, Reference, WriteOptions, typed,
 };
@@ -30,7 +29,7 @@ struct Controller {
     crons: Informer,
     jobs: Informer,
     events: Recorder,
-    writes: ObservedWrites,
+    status: StatusWriter,
     job_writes: ObservedWrites,
 }
 
@@ -38,20 +37,17 @@ struct Controller {
 pub(crate) fn start(context: &Context) {
     let client = context.client(CONTROLLER);
     let controller = Arc::new(Controller {
+        status: StatusWriter::new(client.clone(), CRON_JOBS),
         events: Recorder::start(client.clone(), CONTROLLER, ""),
         client,
         crons: context.informers.of(&CRON_JOBS),
         jobs: context.informers.of(&JOBS),
-        writes: ObservedWrites::default(),
         job_writes: ObservedWrites::default(),
     });
     let queue = Queue::default();
     queue_changes(&controller.crons, &queue);
     enqueue_controllers(&controller.jobs, &queue, KIND);
-    work("cronjob", &queue, 5, move |key| {
-        let controller = controller.clone();
-        async move { controller.reconcile(&key).await }
-    });
+    work_with("cronjob", &queue, 5, &controller, |it, key| async move { it.reconcile(&key).await });
 }
 
 /// Queues changed CronJobs: at once, or if the schedule has changed, when the new schedule is due.
@@ -85,7 +81,7 @@ fn schedule_changed(old: &Object, new: &Object) -> Option<Duration> {
 
 impl Controller {
     async fn reconcile(&self, key: &Key) -> Outcome {
-        if !self.writes.observed(key, &self.crons)
+        if !self.status.writes.observed(key, &self.crons)
             || !self.jobs.is_synced()
             || !self.job_writes.observed(key, &self.jobs)
         {
@@ -106,9 +102,11 @@ impl Controller {
             // A failed deletion is retried in the next reconcile.
             let _ = self.delete(key, &about, name, uid, &mut status).await;
         }
-        self.record(&about, &plan.events);
+        record_events(&self.events, &about, &plan.events);
         let started = self.replace_and_start(key, &object, &about, &plan, &mut status).await;
-        self.write_status(key, &object, &cron.status, &status).await?;
+        if status != cron.status {
+            self.status.replace(key, object.value(), status.value()).await?;
+        }
         started.map(|()| plan.requeue_after)
     }
 
@@ -131,16 +129,6 @@ impl Controller {
             }
         }
         Ok(missing)
-    }
-
-    fn record(&self, about: &Reference, events: &[Event]) {
-        for (warning, reason, message) in events {
-            if *warning {
-                self.events.warning(about, reason, message.clone());
-            } else {
-                self.events.normal(about, reason, message.clone());
-            }
-        }
     }
 
     async fn delete(
@@ -225,28 +213,5 @@ impl Controller {
         }
         status.last_schedule_time = Some(start.at);
         Ok(())
-    }
-
-    async fn write_status(
-        &self,
-        key: &Key,
-        object: &Object,
-        before: &CronStatus,
-        status: &CronStatus,
-    ) -> Result<(), Status> {
-        if before == status {
-            return Ok(());
-        }
-        let mut tree = object.value();
-        tree["status"] = status.value();
-        let target = CRON_JOBS.item(&key.namespace, &key.name).sub("status");
-        match self.client.update(&target, tree, &WriteOptions::default()).await {
-            Ok(cron) => {
-                self.writes.record(key, cron.revision());
-                Ok(())
-            }
-            Err(status) if status.is_not_found() => Ok(()),
-            Err(status) => Err(status),
-        }
     }
 }

@@ -11,7 +11,8 @@ use crate::changes::{Changes, Names};
 use crate::history::{History, Owner, Revision, Synced};
 use crate::objects::{controller_reference, reference};
 use crate::podwriter::PodWriter;
-use crate::runtime::{CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, enqueue, enqueue_objects, work};
+use crate::reconcile::{StatusWriter, record_events, work_with};
+use crate::runtime::{CACHE_RETRY, Key, Outcome, Queue, enqueue, enqueue_objects};
 use crate::selectors::{Selectors, selector};
 use backoff::{Backoff, BackoffKey};
 use jiff::Timestamp;
@@ -19,7 +20,7 @@ use model::{API_VERSION, DaemonSet, HASH_LABEL, KIND, SetStatus, target};
 use parking_lot::Mutex;
 use plan::{BURST, Counts, Input, Plan, plan, revisions_to_delete};
 use serde_json::{Value, json};
-use skep_client::{Change, Indexer, Informer, WriteOptions, typed};
+use skep_client::{Change, Indexer, Informer, typed};
 use skep_object::{LabelSelector, Meta, Object, Status};
 use skep_views::collections::DAEMON_SETS;
 use skep_views::{Node, NodeObject, Pod, PodObject, View};
@@ -62,7 +63,7 @@ struct Controller {
     nodes: Informer,
     history: History,
     writer: PodWriter,
-    writes: ObservedWrites,
+    status: StatusWriter,
     backoff: Mutex<Backoff>,
     /// By the names of nodes.
     changes: Changes<Settled>,
@@ -72,12 +73,12 @@ struct Controller {
 pub(crate) fn start(context: &Context) {
     let client = context.client(CONTROLLER);
     let controller = Arc::new(Controller {
+        status: StatusWriter::new(client.clone(), DAEMON_SETS),
         sets: context.informers.of(&DAEMON_SETS),
         pods: context.informers.pods.clone(),
         nodes: context.informers.nodes.clone(),
         history: History::new(client.clone(), context),
         writer: PodWriter::new(client, COMPONENT),
-        writes: ObservedWrites::default(),
         backoff: Mutex::default(),
         changes: Changes::default(),
     });
@@ -89,10 +90,7 @@ pub(crate) fn start(context: &Context) {
     enqueue(&controller.pods, &queue, move |change| selectors.adopters(change));
     let handler = controller.clone();
     enqueue(&controller.nodes, &queue, move |change| handler.node_changed(change));
-    work("daemonset", &queue, 2, move |key| {
-        let controller = controller.clone();
-        async move { controller.reconcile(&key).await }
-    });
+    work_with("daemonset", &queue, 2, &controller, |it, key| async move { it.reconcile(&key).await });
 }
 
 /// Whether a change of a node may change which daemon pods belong on it.
@@ -144,7 +142,7 @@ impl Controller {
 
     async fn reconcile(&self, key: &Key) -> Outcome {
         if !self.writer.writes.observed(key, &self.pods)
-            || !self.writes.observed(key, &self.sets)
+            || !self.status.writes.observed(key, &self.sets)
             || !self.history.observed(key)
         {
             return Ok(Some(CACHE_RETRY));
@@ -258,13 +256,7 @@ impl Controller {
         plan: &Plan,
     ) -> Result<(), Status> {
         let about = reference(API_VERSION, KIND, object);
-        for (warning, reason, message) in &plan.events {
-            if *warning {
-                self.writer.events.warning(&about, reason, message.clone());
-            } else {
-                self.writer.events.normal(&about, reason, message.clone());
-            }
-        }
+        record_events(&self.writer.events, &about, &plan.events);
         let missing: Vec<Value> = plan.create.iter().map(|node| set.pod(node, hash)).collect();
         let created = self.writer.create(key, &about, &missing).await.map_err(|(_, status)| status);
         self.writer.delete(key, &about, &plan.delete).await?;
@@ -298,14 +290,6 @@ impl Controller {
             return Ok(());
         }
         status.write(&mut tree["status"]);
-        let target = DAEMON_SETS.item(&key.namespace, &key.name).sub("status");
-        match self.writer.client.update(&target, tree, &WriteOptions::default()).await {
-            Ok(set) => {
-                self.writes.record(key, set.revision());
-                Ok(())
-            }
-            Err(status) if status.is_not_found() => Ok(()),
-            Err(status) => Err(status),
-        }
+        self.status.write(key, tree).await
     }
 }

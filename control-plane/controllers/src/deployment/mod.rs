@@ -10,9 +10,10 @@ mod status;
 use crate::Context;
 use crate::claim::{adoption, claim, release};
 use crate::objects::{controlled_by, controller_reference, reference};
+use crate::reconcile::{StatusWriter, ignore_missing, record_events, work_with};
 use crate::replicaset::is_complete;
 use crate::runtime::{
-    CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, enqueue, enqueue_controllers, enqueue_objects, work,
+    CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, enqueue, enqueue_controllers, enqueue_objects,
 };
 use crate::selectors::{Selectors, selector};
 use jiff::Timestamp;
@@ -39,27 +40,24 @@ struct Controller {
     pods: Informer,
     events: Recorder,
     writes: ObservedWrites,
-    status_writes: ObservedWrites,
+    status: StatusWriter,
 }
 
 /// Starts the controller.
 pub(crate) fn start(context: &Context) {
     let client = context.client("deployment-controller");
     let controller = Arc::new(Controller {
+        status: StatusWriter::new(client.clone(), DEPLOYMENTS),
         events: Recorder::start(client.clone(), "deployment-controller", ""),
         client,
         deployments: context.informers.deployments.clone(),
         sets: context.informers.replica_sets.clone(),
         pods: context.informers.pods.clone(),
         writes: ObservedWrites::default(),
-        status_writes: ObservedWrites::default(),
     });
     let queue = Queue::default();
     queue_changes(&controller.deployments, &controller.sets, &queue);
-    work("deployment", &queue, 5, move |key| {
-        let controller = controller.clone();
-        async move { controller.reconcile(&key).await }
-    });
+    work_with("deployment", &queue, 5, &controller, |it, key| async move { it.reconcile(&key).await });
 }
 
 /// Queues changed Deployments, those whose ReplicaSets change, and those that may adopt one.
@@ -94,7 +92,7 @@ fn deployment_target(key: &Key) -> Target {
 
 impl Controller {
     async fn reconcile(&self, key: &Key) -> Outcome {
-        if !self.writes.observed(key, &self.sets) || !self.status_writes.observed(key, &self.deployments) {
+        if !self.writes.observed(key, &self.sets) || !self.status.writes.observed(key, &self.deployments) {
             return Ok(Some(CACHE_RETRY));
         }
         let Some(object) = self.deployments.get(&key.namespace, &key.name) else { return Ok(None) };
@@ -159,13 +157,7 @@ impl Controller {
             tree["spec"]["template"] = template;
         }
         self.client.update(&deployment_target(key), tree, &WriteOptions::default()).await?;
-        let about = reference(API_VERSION, KIND, object);
-        let (warning, reason, message) = rollback.event;
-        if warning {
-            self.events.warning(&about, reason, message);
-        } else {
-            self.events.normal(&about, reason, message);
-        }
+        record_events(&self.events, &reference(API_VERSION, KIND, object), &[rollback.event]);
         Ok(())
     }
 
@@ -205,10 +197,7 @@ impl Controller {
             self.events.normal(&about, "ScalingReplicaSet", message);
         }
         for name in &plan.delete {
-            match self.client.delete(&set_target(key, name), &DeleteOptions::default()).await {
-                Err(status) if !status.is_not_found() => return Err(status),
-                _ => {}
-            }
+            ignore_missing(self.client.delete(&set_target(key, name), &DeleteOptions::default()).await)?;
         }
         self.write_status(key, object, plan.status.clone(), plan.revision.as_deref()).await
     }
@@ -228,15 +217,7 @@ impl Controller {
         if let Some(revision) = revision {
             tree["metadata"]["annotations"][REVISION] = revision.into();
         }
-        let target = deployment_target(key).sub("status");
-        match self.client.update(&target, tree, &WriteOptions::default()).await {
-            Ok(written) => {
-                self.status_writes.record(key, written.revision());
-                Ok(())
-            }
-            Err(status) if status.is_not_found() => Ok(()),
-            Err(status) => Err(status),
-        }
+        self.status.write(key, tree).await
     }
 
     /// Creates the new ReplicaSet. Its name contains the template's hash, so that a retry finds it. If another ReplicaSet has that
@@ -352,13 +333,13 @@ mod tests {
         let new = revision::set_name("web", &template_hash(&template("web:2"), 0));
         api.refuse("create", "replicasets", &new);
         let controller = Controller {
+            status: StatusWriter::new(api.clone(), DEPLOYMENTS),
             client: api.clone(),
             deployments: api.informer("deployments").await,
             sets: api.informer("replicasets").await,
             pods: api.informer("pods").await,
             events: Recorder::start(api.clone(), "test", ""),
             writes: ObservedWrites::default(),
-            status_writes: ObservedWrites::default(),
         };
         let web = Key::new("d", "web");
         assert!(controller.reconcile(&web).await.is_err());

@@ -5,14 +5,15 @@ mod scale;
 
 use crate::Context;
 use crate::objects::{self, reference};
-use crate::runtime::{CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, enqueue, enqueue_objects, work};
+use crate::reconcile::{StatusWriter, ignore_missing, work_with};
+use crate::runtime::{CACHE_RETRY, Key, Outcome, Queue, enqueue, enqueue_objects};
 use crate::selectors::{Selectors, selector};
 use jiff::Timestamp;
 use plan::{Budget, Input, Scales, plan, time_until_stale};
 use scale::{ScaleError, ScaleFinder};
-use serde_json::{Value, json};
+use serde_json::json;
 use skep_client::{Change, Client, Informer, Patch, Recorder, Reference, WriteOptions, typed};
-use skep_object::{LabelSelector, Object, Status, disruption};
+use skep_object::{LabelSelector, disruption};
 use skep_views::PodObject;
 use skep_views::collections::{POD_DISRUPTION_BUDGETS, PODS};
 use std::sync::Arc;
@@ -29,7 +30,7 @@ struct Controller {
     pods: Informer,
     finder: ScaleFinder,
     events: Recorder,
-    writes: ObservedWrites,
+    status: StatusWriter,
 }
 
 /// The budgets that select a pod before or after its change. If there are several, a warning says why it cannot be evicted.
@@ -55,39 +56,34 @@ fn affected_budgets(change: &Change, budgets: &Selectors, events: &Recorder) -> 
 pub(crate) fn start(context: &Context) {
     let client = context.client(CONTROLLER);
     let controller = Arc::new(Controller {
+        status: StatusWriter::new(client.clone(), POD_DISRUPTION_BUDGETS),
         finder: ScaleFinder::new(client.clone(), context),
         events: Recorder::start(client.clone(), COMPONENT, ""),
         client,
         budgets: context.informers.of(&POD_DISRUPTION_BUDGETS),
         pods: context.informers.pods.clone(),
-        writes: ObservedWrites::default(),
     });
     let queue = Queue::default();
     enqueue_objects(&controller.budgets, &queue);
     let all = Selectors::follow(&controller.budgets, selector);
     let events = controller.events.clone();
     enqueue(&controller.pods, &queue, move |change| affected_budgets(change, &all, &events));
-    let cleaner = controller.clone();
-    work("disruption", &queue, 2, move |key| {
-        let controller = controller.clone();
-        async move { controller.reconcile(&key).await }
-    });
+    work_with("disruption", &queue, 2, &controller, |it, key| async move { it.reconcile(&key).await });
     let marked_pods = Queue::default();
-    enqueue(&cleaner.pods, &marked_pods, |change| {
+    enqueue(&controller.pods, &marked_pods, |change| {
         let pods = change.new.iter().map(|pod| PodObject::new(pod.clone()));
         pods.filter(|pod| time_until_stale(pod, Timestamp::now()).is_some())
             .map(|pod| Key::of(&pod.object))
             .collect()
     });
-    work("stale-disruption", &marked_pods, 1, move |key| {
-        let controller = cleaner.clone();
-        async move { controller.clear_disruption(&key).await }
+    work_with("stale-disruption", &marked_pods, 1, &controller, |it, key| async move {
+        it.clear_disruption(&key).await
     });
 }
 
 impl Controller {
     async fn reconcile(&self, key: &Key) -> Outcome {
-        if !self.writes.observed(key, &self.budgets) {
+        if !self.status.writes.observed(key, &self.budgets) {
             return Ok(Some(CACHE_RETRY));
         }
         let Some(object) = self.budgets.get(&key.namespace, &key.name) else { return Ok(None) };
@@ -106,7 +102,7 @@ impl Controller {
                 let message = format!("Failed to calculate the number of expected pods: {why}");
                 self.events.warning(&about, "CalculateExpectedPodCountFailed", message);
                 let failed = disruption::failed(budget.status, &why.to_string(), Timestamp::now());
-                return self.write_status(key, &object, failed).await.map(|()| None);
+                return self.status.replace(key, object.value(), failed).await.map(|()| None);
             }
         };
         let plan = plan(&Input { budget: &budget, pods: &pods, scales: &scales, now: Timestamp::now() });
@@ -119,7 +115,7 @@ impl Controller {
                 self.events.warning(&reference("v1", "Pod", &pod), "NotDeleted", message);
             }
         }
-        self.write_status(key, &object, plan.status).await?;
+        self.status.replace(key, object.value(), plan.status).await?;
         Ok(plan.requeue_after)
     }
 
@@ -147,23 +143,6 @@ impl Controller {
         Ok(scales)
     }
 
-    async fn write_status(&self, key: &Key, object: &Object, status: Value) -> Result<(), Status> {
-        let mut tree = object.value();
-        if tree["status"] == status {
-            return Ok(());
-        }
-        tree["status"] = status;
-        let target = POD_DISRUPTION_BUDGETS.item(&key.namespace, &key.name).sub("status");
-        match self.client.update(&target, tree, &WriteOptions::default()).await {
-            Ok(budget) => {
-                self.writes.record(key, budget.revision());
-                Ok(())
-            }
-            Err(status) if status.is_not_found() => Ok(()),
-            Err(status) => Err(status),
-        }
-    }
-
     /// Resets the condition `DisruptionTarget` of a pod that was not deleted.
     async fn clear_disruption(&self, key: &Key) -> Outcome {
         let Some(object) = self.pods.get(&key.namespace, &key.name) else { return Ok(None) };
@@ -177,10 +156,10 @@ impl Controller {
                     "metadata": {"uid": object.meta().uid}, "status": {"conditions": [condition]},
                 });
                 let target = PODS.item(&key.namespace, &key.name).sub("status");
-                match self.client.patch(&target, &Patch::Strategic(patch), &WriteOptions::default()).await {
-                    Err(status) if !status.is_not_found() => Err(status),
-                    _ => Ok(None),
-                }
+                ignore_missing(
+                    self.client.patch(&target, &Patch::Strategic(patch), &WriteOptions::default()).await,
+                )
+                .map(|()| None)
             }
         }
     }
@@ -190,6 +169,7 @@ impl Controller {
 mod tests {
     use super::*;
     use crate::testing::Api;
+    use skep_object::Object;
 
     #[tokio::test(start_paused = true)]
     async fn a_pod_with_several_budgets_gets_a_warning() {

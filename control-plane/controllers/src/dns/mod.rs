@@ -5,7 +5,8 @@ mod plan;
 use crate::Context;
 use crate::changes::Changes;
 use crate::endpointslice::{Revisions, Scope, enqueue_services_of_slices};
-use crate::runtime::{CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, concerns, enqueue, work};
+use crate::reconcile::work_with;
+use crate::runtime::{CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, concerns, enqueue};
 use parking_lot::Mutex;
 use plan::{DnsPlan, MANAGED_BY, NAME, NAMESPACE, Node, Nodes, ServiceAction, plan};
 use skep_client::{Client, Informer, WriteOptions};
@@ -64,10 +65,7 @@ pub(crate) fn start(context: &Context) {
         ours.map_or_else(Vec::new, |_| dns_service())
     });
     enqueue_services_of_slices(&controller.slices, &queue, MANAGED_BY);
-    work("cluster-dns", &queue, 1, move |key| {
-        let controller = controller.clone();
-        async move { controller.reconcile(&key).await }
-    });
+    work_with("cluster-dns", &queue, 1, &controller, |it, key| async move { it.reconcile(&key).await });
 }
 
 impl Controller {

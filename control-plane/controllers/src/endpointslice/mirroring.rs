@@ -4,7 +4,8 @@ use super::mirror::{MANAGED_BY, mirror, should_mirror};
 use super::{Scope, enqueue_services_of_slices};
 use crate::Context;
 use crate::objects::reference;
-use crate::runtime::{CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, enqueue_objects, work};
+use crate::reconcile::work_with;
+use crate::runtime::{CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, enqueue_objects};
 use crate::subsets::MAX;
 use skep_client::{Client, Informer, Recorder};
 use skep_object::Object;
@@ -36,10 +37,13 @@ pub(crate) fn start(context: &Context) {
     enqueue_objects(&controller.endpoints, &queue);
     enqueue_objects(&controller.services, &queue);
     enqueue_services_of_slices(&controller.slices, &queue, MANAGED_BY);
-    work("endpointslicemirroring", &queue, 5, move |key| {
-        let controller = controller.clone();
-        async move { controller.reconcile(&key).await }
-    });
+    work_with(
+        "endpointslicemirroring",
+        &queue,
+        5,
+        &controller,
+        |it, key| async move { it.reconcile(&key).await },
+    );
 }
 
 impl Controller {

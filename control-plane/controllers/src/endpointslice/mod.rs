@@ -9,9 +9,8 @@ mod topology;
 
 use crate::Context;
 use crate::changes::Changes;
-use crate::runtime::{
-    CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, concerns, enqueue, enqueue_objects, work,
-};
+use crate::reconcile::work_with;
+use crate::runtime::{CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, concerns, enqueue, enqueue_objects};
 use crate::selectors::Selectors;
 use crate::trigger_times::TriggerTimes;
 use parking_lot::Mutex;
@@ -88,10 +87,7 @@ pub(crate) fn start(context: &Context) {
     enqueue_services_of_slices(&controller.slices, &queue, MANAGED_BY);
     let updated = controller.clone();
     enqueue(&controller.nodes, &queue, move |change| updated.node_changed(change));
-    work("endpointslice", &queue, 5, move |key| {
-        let controller = controller.clone();
-        async move { controller.reconcile(&key).await }
-    });
+    work_with("endpointslice", &queue, 5, &controller, |it, key| async move { it.reconcile(&key).await });
 }
 
 /// Queues the Services that select a changed pod, before or after the change, if it affects their endpoints. Before that, `note` gets

@@ -2,6 +2,7 @@
 
 use super::plan::{MAX, Plan, Slice};
 use crate::changes::Names;
+use crate::reconcile::ignore_missing;
 use crate::runtime::{Key, ObservedWrites};
 use futures::future::join_all;
 use skep_client::{Client, DeleteOptions, Indexer, Informer, WriteOptions};
@@ -117,10 +118,7 @@ impl Scope {
         updated.into_iter().collect::<Result<(), Status>>()?;
         for name in plan.delete {
             revisions.remove(&*name);
-            match client.delete(&slices.object(name), &DeleteOptions::default()).await {
-                Err(status) if !status.is_not_found() => return Err(status),
-                _ => {}
-            }
+            ignore_missing(client.delete(&slices.object(name), &DeleteOptions::default()).await)?;
         }
         Ok(revisions)
     }

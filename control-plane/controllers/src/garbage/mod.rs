@@ -3,7 +3,8 @@
 mod graph;
 mod watches;
 
-use crate::runtime::{Outcome, Queue, work};
+use crate::reconcile::{ignore_missing, work_with};
+use crate::runtime::{Outcome, Queue};
 use crate::{Context, ManagedResource};
 use futures::StreamExt;
 use graph::{Action, Graph, Node, Uid};
@@ -81,10 +82,7 @@ pub(crate) async fn start(context: &Context) {
             watched.change(now, &client).await;
         }
     });
-    work("garbage", &queue, WORKERS, move |key| {
-        let collector = collector.clone();
-        async move { collector.reconcile(&key.name).await }
-    });
+    work_with("garbage", &queue, WORKERS, &collector, |it, key| async move { it.reconcile(&key.name).await });
 }
 
 impl Collector {
@@ -285,7 +283,7 @@ impl Collector {
         let target = self.target(node);
         let now = match self.client.get(&target).await {
             Ok(object) => object,
-            Err(status) => return ignore_missing(Err(status)),
+            Err(status) => return ignore_replaced(Err(status)),
         };
         if now.meta().uid != node.meta().uid {
             return Ok(());
@@ -303,7 +301,7 @@ impl Collector {
             propagation: propagation.or_else(|| Some(propagation_policy(now.meta()))),
             ..DeleteOptions::default()
         };
-        ignore_missing(self.client.delete(&target, &options).await.map(|_| ()))
+        ignore_replaced(self.client.delete(&target, &options).await.map(|_| ()))
     }
 
     async fn remove_owners(&self, node: &Node, owners: &[Uid]) -> Result<(), Status> {
@@ -347,7 +345,7 @@ impl Collector {
         let target = self.target(node);
         let object = match self.client.get(&target).await {
             Ok(object) => object,
-            Err(status) => return ignore_missing(Err(status)),
+            Err(status) => return ignore_replaced(Err(status)),
         };
         if object.meta().uid != node.meta().uid {
             return Ok(());
@@ -356,7 +354,7 @@ impl Collector {
         metadata["uid"] = (*node.meta().uid).into();
         metadata["resourceVersion"] = object.revision().to_string().into();
         let patch = Patch::Merge(json!({"metadata": metadata}));
-        ignore_missing(self.client.patch(&target, &patch, &WriteOptions::default()).await.map(|_| ()))
+        ignore_replaced(self.client.patch(&target, &patch, &WriteOptions::default()).await.map(|_| ()))
     }
 }
 
@@ -376,11 +374,10 @@ fn propagation_policy(meta: &Meta) -> Propagation {
 }
 
 /// Ignores errors that mean that the object is gone or replaced.
-fn ignore_missing(result: Result<(), Status>) -> Result<(), Status> {
+fn ignore_replaced(result: Result<(), Status>) -> Result<(), Status> {
     match result {
-        Err(status) if status.is_not_found() => Ok(()),
         Err(status) if status.is_conflict() && status.message.contains("UID") => Ok(()),
-        other => other,
+        other => ignore_missing(other),
     }
 }
 

@@ -4,6 +4,7 @@ mod plan;
 
 use crate::claim::{adoption, claim};
 use crate::objects::{controlled_by, controller_reference};
+use crate::reconcile::ignore_missing;
 use crate::runtime::{Key, ObservedWrites};
 use plan::{Latest, latest, new_revision, sort};
 pub(crate) use plan::{Revision, data};
@@ -147,10 +148,7 @@ impl History {
     /// Deletes revisions that still exist.
     pub(crate) async fn delete(&self, key: &Key, names: &[String]) -> Result<(), Status> {
         for name in names {
-            match self.client.delete(&target(key, name), &DeleteOptions::default()).await {
-                Err(status) if !status.is_not_found() => return Err(status),
-                _ => {}
-            }
+            ignore_missing(self.client.delete(&target(key, name), &DeleteOptions::default()).await)?;
         }
         Ok(())
     }

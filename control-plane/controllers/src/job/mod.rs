@@ -9,8 +9,9 @@ pub(crate) mod ttl;
 use crate::Context;
 use crate::objects::{controller_reference, reference};
 use crate::podwriter::PodWriter;
+use crate::reconcile::{record_events, work_with};
 use crate::runtime::{
-    CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, enqueue, enqueue_controllers, enqueue_objects, work,
+    CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, enqueue, enqueue_controllers, enqueue_objects,
 };
 use crate::selectors::{Selectors, selector};
 use failure::Failures;
@@ -58,12 +59,8 @@ pub(crate) fn start(context: &Context) {
     enqueue_controllers(&controller.pods, &queue, KIND);
     let selectors = Selectors::follow(&controller.jobs, selector);
     enqueue(&controller.pods, &queue, move |change| selectors.adopters(change));
-    let orphans = controller.clone();
-    work("job", &queue, 5, move |key| {
-        let controller = controller.clone();
-        async move { controller.reconcile(&key).await }
-    });
-    orphans::start(orphans);
+    work_with("job", &queue, 5, &controller, |it, key| async move { it.reconcile(&key).await });
+    orphans::start(controller);
 }
 
 impl Controller {
@@ -135,13 +132,7 @@ impl Controller {
         if plan.adopt.is_empty() {
             self.write_status(key, &mut tree, &mut written, without_missing(&plan.status)).await?;
         }
-        for (warning, reason, message) in &plan.events {
-            if *warning {
-                self.writer.events.warning(&about, reason, message.clone());
-            } else {
-                self.writer.events.normal(&about, reason, message.clone());
-            }
-        }
+        record_events(&self.writer.events, &about, &plan.events);
         created.map_err(|(_, status)| status)
     }
 

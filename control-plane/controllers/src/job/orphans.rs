@@ -2,7 +2,8 @@
 
 use super::model::FINALIZER;
 use super::{API_VERSION, Controller, KIND, without_finalizer};
-use crate::runtime::{CACHE_RETRY, Key, Outcome, Queue, enqueue, work};
+use crate::reconcile::work_with;
+use crate::runtime::{CACHE_RETRY, Key, Outcome, Queue, enqueue};
 use skep_client::Change;
 use skep_object::Object;
 use skep_views::{Job, View};
@@ -18,10 +19,7 @@ pub(super) fn start(controller: Arc<Controller>) {
         let pods = ended(change).flat_map(|job| all.controlled(&job.meta().namespace, &job.meta().uid));
         pods.filter(|pod| has_finalizer(pod)).map(|pod| Key::of(&pod)).collect()
     });
-    work("job-orphans", &queue, 2, move |key| {
-        let controller = controller.clone();
-        async move { controller.release_orphan(&key).await }
-    });
+    work_with("job-orphans", &queue, 2, &controller, |it, key| async move { it.release_orphan(&key).await });
 }
 
 fn has_finalizer(pod: &Object) -> bool {

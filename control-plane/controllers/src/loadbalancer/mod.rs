@@ -6,6 +6,7 @@ mod plan;
 mod request;
 
 use crate::Context;
+use crate::reconcile::ignore_missing;
 use crate::runtime::{CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, concerns, enqueue, work};
 use jiff::Timestamp;
 use model::{
@@ -182,10 +183,7 @@ impl Controller {
             "resourceVersion": node.revision().to_string(), "annotations": {PORTS: text},
         }}));
         let target = NODES.object(name);
-        match self.client.patch(&target, &patch, &WriteOptions::default()).await {
-            Err(status) if !status.is_not_found() => Err(status),
-            _ => Ok(None),
-        }
+        ignore_missing(self.client.patch(&target, &patch, &WriteOptions::default()).await).map(|()| None)
     }
 
     async fn reconcile(&self) -> Outcome {

@@ -3,7 +3,8 @@
 
 mod conditions;
 
-use crate::runtime::{Key, Outcome, Queue, enqueue_objects, work};
+use crate::reconcile::{ignore_missing, work_with};
+use crate::runtime::{Key, Outcome, Queue, enqueue_objects};
 use crate::{Context, ManagedResource};
 use conditions::DeletionProgress;
 use jiff::Timestamp;
@@ -40,10 +41,7 @@ pub(crate) fn start(context: &Context) {
     });
     let queue = Queue::default();
     enqueue_objects(&controller.namespaces, &queue);
-    work("namespace", &queue, 5, move |key| {
-        let controller = controller.clone();
-        async move { controller.reconcile(&key).await }
-    });
+    work_with("namespace", &queue, 5, &controller, |it, key| async move { it.reconcile(&key).await });
 }
 
 impl Controller {
@@ -148,10 +146,7 @@ impl Controller {
         options: &DeleteOptions,
     ) -> Result<(), Status> {
         for object in objects {
-            match self.client.delete(&collection.object(&*object.meta().name), options).await {
-                Err(status) if !status.is_not_found() => return Err(status),
-                _ => {}
-            }
+            ignore_missing(self.client.delete(&collection.object(&*object.meta().name), options).await)?;
         }
         Ok(())
     }
@@ -179,10 +174,7 @@ impl Controller {
             .collect();
         tree["spec"]["finalizers"] = left.into();
         let target = NAMESPACES.object(name).sub("finalize");
-        match self.client.update(&target, tree, &WriteOptions::default()).await {
-            Err(status) if !status.is_not_found() => Err(status),
-            _ => Ok(()),
-        }
+        ignore_missing(self.client.update(&target, tree, &WriteOptions::default()).await)
     }
 }
 

@@ -6,7 +6,8 @@ use super::taints::is_not_ready_taint;
 use super::uptime::Uptime;
 use crate::Context;
 use crate::objects::{disruption_target, reference};
-use crate::runtime::{Key, Outcome, Queue, enqueue, work};
+use crate::reconcile::{ignore_missing, work_with};
+use crate::runtime::{Key, Outcome, Queue, enqueue};
 use jiff::{SignedDuration, Timestamp};
 use parking_lot::Mutex;
 use serde_json::json;
@@ -103,10 +104,7 @@ pub(crate) fn start(context: &Context) {
     enqueue(&controller.pods, &queue, move |change| handler.pod_changed(change));
     let handler = controller.clone();
     enqueue(&context.informers.nodes, &queue, move |change| handler.node_changed(change));
-    work("taint-eviction", &queue, 8, move |key| {
-        let controller = controller.clone();
-        async move { controller.reconcile(&key).await }
-    });
+    work_with("taint-eviction", &queue, 8, &controller, |it, key| async move { it.reconcile(&key).await });
 }
 
 impl Controller {
@@ -171,10 +169,8 @@ impl Controller {
                 let message = format!("Marking for deletion Pod {}/{}", key.namespace, key.name);
                 self.events.normal(&about, "TaintManagerEviction", message);
                 let why = "Taint manager: deleting due to NoExecute taint";
-                match evict(&*self.client, object.meta(), "DeletionByTaintManager", why).await {
-                    Err(status) if !status.is_not_found() => Err(status),
-                    _ => Ok(None),
-                }
+                ignore_missing(evict(&*self.client, object.meta(), "DeletionByTaintManager", why).await)
+                    .map(|()| None)
             }
             later => {
                 self.evictions.lock().entry(uid).or_insert_with(Instant::now);

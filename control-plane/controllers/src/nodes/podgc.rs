@@ -2,6 +2,7 @@
 //! were bound, and finished pods beyond a limit.
 
 use super::pods::{PodIndex, node_of};
+use crate::reconcile::ignore_races;
 use crate::runtime::{Key, Queue, work};
 use crate::{Context, objects};
 use serde_json::json;
@@ -159,10 +160,7 @@ impl Controller {
             uid: Some(meta.uid.to_string()),
             ..DeleteOptions::default()
         };
-        match self.client.delete(&target, &options).await {
-            Err(status) if !status.is_not_found() && !status.is_conflict() => Err(status),
-            _ => Ok(()),
-        }
+        ignore_races(self.client.delete(&target, &options).await)
     }
 }
 

@@ -2,7 +2,8 @@
 //! requests of all nodes together do not.
 
 use crate::Context;
-use crate::runtime::{Key, Outcome, Queue, work};
+use crate::reconcile::{ignore_missing, work_with};
+use crate::runtime::{Key, Outcome, Queue};
 use parking_lot::Mutex;
 use serde_json::json;
 use skep_client::{Change, Client, Informer, Patch, WriteOptions};
@@ -54,10 +55,7 @@ impl Controller {
         if Node::of(&node).metadata.annotation(CACHE_TTL) != Some(wanted.as_str()) {
             let patch = Patch::Merge(json!({"metadata": {"annotations": {CACHE_TTL: wanted}}}));
             let target = NODES.object(key.name.as_str());
-            match self.client.patch(&target, &patch, &WriteOptions::default()).await {
-                Err(status) if !status.is_not_found() => return Err(status),
-                _ => {}
-            }
+            ignore_missing(self.client.patch(&target, &patch, &WriteOptions::default()).await)?;
         }
         Ok(None)
     }
@@ -74,10 +72,7 @@ pub(crate) fn start(context: &Context) {
     let updated = controller.clone();
     controller.nodes.add_event_handler(move |change| updated.node_changed(change));
     let queue = controller.queue.clone();
-    work("ttl", &queue, 5, move |key| {
-        let controller = controller.clone();
-        async move { controller.reconcile(&key).await }
-    });
+    work_with("ttl", &queue, 5, &controller, |it, key| async move { it.reconcile(&key).await });
 }
 
 #[cfg(test)]

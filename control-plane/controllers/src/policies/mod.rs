@@ -4,6 +4,7 @@
 mod plan;
 
 use crate::Context;
+use crate::reconcile::{ignore_missing, work_with};
 use crate::runtime::{self, Key, Outcome, Queue};
 use serde_json::Value;
 use skep_client::{Client, Informer, Patch, WriteOptions};
@@ -53,10 +54,7 @@ impl Controller {
         let target = VALIDATING_ADMISSION_POLICIES.object(&*key.name).sub("status");
         let options =
             WriteOptions { field_manager: Some(MANAGER.into()), force: true, ..WriteOptions::default() };
-        match self.client.patch(&target, &patch, &options).await {
-            Err(status) if !status.is_not_found() => Err(status),
-            _ => Ok(None),
-        }
+        ignore_missing(self.client.patch(&target, &patch, &options).await).map(|()| None)
     }
 }
 
@@ -68,10 +66,7 @@ pub(crate) fn start(context: &Context) {
     });
     let queue = Queue::default();
     runtime::enqueue_objects(&controller.policies, &queue);
-    runtime::work(NAME, &queue, WORKERS, move |key| {
-        let controller = controller.clone();
-        async move { controller.reconcile(&key).await }
-    });
+    work_with(NAME, &queue, WORKERS, &controller, |it, key| async move { it.reconcile(&key).await });
 }
 
 #[cfg(test)]

@@ -5,16 +5,15 @@ pub(crate) mod plan;
 use crate::Context;
 use crate::objects::{self, controlled_by, controller_reference, reference};
 use crate::podwriter::PodWriter;
-use crate::runtime::{
-    CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, enqueue, enqueue_controllers, enqueue_objects, work,
-};
+use crate::reconcile::{StatusWriter, work_with};
+use crate::runtime::{CACHE_RETRY, Key, Outcome, Queue, enqueue, enqueue_controllers, enqueue_objects};
 use crate::selectors::Selectors;
 use jiff::Timestamp;
 pub(crate) use plan::pod_from;
 use plan::{BURST, Input, Plan, Spec, plan};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use skep_client::{Change, Client, Collection, Informer, WriteOptions};
+use skep_client::{Change, Collection, Informer};
 use skep_object::disruption::DISRUPTION_TARGET;
 use skep_object::{LabelSelector, Meta, Object, Status};
 use skep_views::collections::{REPLICA_SETS, REPLICATION_CONTROLLERS};
@@ -52,11 +51,10 @@ static REPLICATION_CONTROLLER: Kind = Kind {
 
 struct Controller {
     kind: &'static Kind,
-    client: Arc<dyn Client>,
     sets: Informer,
     pods: Informer,
     pod: PodWriter,
-    writes: ObservedWrites,
+    status: StatusWriter,
 }
 
 /// Starts the controller of ReplicaSets.
@@ -72,12 +70,11 @@ pub(crate) fn start_replication_controllers(context: &Context) {
 fn start_for(kind: &'static Kind, context: &Context) {
     let client = context.client(kind.controller);
     let controller = Arc::new(Controller {
+        status: StatusWriter::new(client.clone(), kind.collection.clone()),
         kind,
-        pod: PodWriter::new(client.clone(), kind.controller),
-        client,
+        pod: PodWriter::new(client, kind.controller),
         sets: context.informers.of(&kind.collection),
         pods: context.informers.pods.clone(),
-        writes: ObservedWrites::default(),
     });
     let queue = Queue::default();
     enqueue_objects(&controller.sets, &queue);
@@ -99,10 +96,7 @@ fn start_for(kind: &'static Kind, context: &Context) {
     let selectors =
         Selectors::follow(&controller.sets, move |set| (kind.selector)(&Workload::decode(set).spec.selector));
     enqueue(&controller.pods, &queue, move |change| selectors.adopters(change));
-    work(kind.controller, &queue, 5, move |key| {
-        let controller = controller.clone();
-        async move { controller.reconcile(&key).await }
-    });
+    work_with(kind.controller, &queue, 5, &controller, |it, key| async move { it.reconcile(&key).await });
 }
 
 /// The set of a pod whose deletion begins with this change because of a disruption, such as an eviction.
@@ -143,7 +137,7 @@ pub(crate) fn is_complete(set: &Object) -> bool {
 
 impl Controller {
     async fn reconcile(&self, key: &Key) -> Outcome {
-        if !self.pod.writes.observed(key, &self.pods) || !self.writes.observed(key, &self.sets) {
+        if !self.pod.writes.observed(key, &self.pods) || !self.status.writes.observed(key, &self.sets) {
             return Ok(Some(CACHE_RETRY));
         }
         let Some(object) = self.sets.get(&key.namespace, &key.name) else { return Ok(None) };
@@ -184,7 +178,7 @@ impl Controller {
     async fn write_status(
         &self,
         key: &Key,
-        mut tree: Value,
+        tree: Value,
         plan: &Plan,
         failure: Option<&Status>,
     ) -> Result<(), Status> {
@@ -196,19 +190,7 @@ impl Controller {
         if !conditions.is_empty() {
             status["conditions"] = conditions.into();
         }
-        if tree["status"] == status {
-            return Ok(());
-        }
-        tree["status"] = status;
-        let target = self.kind.collection.item(&key.namespace, &key.name).sub("status");
-        match self.client.update(&target, tree, &WriteOptions::default()).await {
-            Ok(written) => {
-                self.writes.record(key, written.revision());
-                Ok(())
-            }
-            Err(status) if status.is_not_found() => Ok(()),
-            Err(status) => Err(status),
-        }
+        self.status.replace(key, tree, status).await
     }
 }
 

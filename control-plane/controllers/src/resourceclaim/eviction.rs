@@ -6,6 +6,7 @@ use super::taints::{DeviceTaints, eviction_by, has_devices_of, published, select
 use super::{claims_of, has_claims, plan};
 use crate::Context;
 use crate::nodes::eviction::evict;
+use crate::reconcile::work_with;
 use crate::runtime::{Key, Outcome, Queue, concerns, enqueue, enqueue_objects, work};
 use jiff::Timestamp;
 use parking_lot::Mutex;
@@ -213,10 +214,7 @@ pub(crate) fn start(context: &Context) {
     enqueue_objects(&controller.claims, &queue);
     let (follower, claims) = (controller.clone(), queue.clone());
     context.when_served(DEVICE_TAINT_RULES, move |rules| follower.follow_rules(rules, &claims));
-    work(NAME, &queue, 2, move |key| {
-        let controller = controller.clone();
-        async move { controller.reconcile(&key).await }
-    });
+    work_with(NAME, &queue, 2, &controller, |it, key| async move { it.reconcile(&key).await });
 }
 
 #[cfg(test)]

@@ -7,7 +7,8 @@ mod rules;
 mod taints;
 
 use crate::Context;
-use crate::runtime::{CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, enqueue, enqueue_objects, work};
+use crate::reconcile::{ignore_missing, work_with};
+use crate::runtime::{CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, enqueue, enqueue_objects};
 use serde_json::{Value, json};
 use skep_client::{
     Change, Client, ClientExt, DeleteOptions, Indexer, Informer, Patch, Recorder, Reference, WriteOptions,
@@ -167,13 +168,9 @@ impl Controller {
         let is_obsolete = pod.is_some_and(|(owner, pod)| pod.meta().uid != owner.uid || plan::is_done(&pod));
         if is_obsolete && users(&tree).is_empty() && !claim.meta().deleting() {
             let uid = Some(claim.meta().uid.to_string());
-            let deleted =
-                self.client.delete(&target, &DeleteOptions { uid, ..DeleteOptions::default() }).await;
-            if let Err(status) = deleted
-                && !status.is_not_found()
-            {
-                return Err(status);
-            }
+            ignore_missing(
+                self.client.delete(&target, &DeleteOptions { uid, ..DeleteOptions::default() }).await,
+            )?;
         }
         Ok(None)
     }
@@ -251,15 +248,8 @@ pub(crate) fn start(context: &Context) {
     enqueue(&controller.claims, &of_pods, move |change| affected_pods(change, &pods));
     let pods = controller.pods.clone();
     enqueue(&controller.templates, &of_pods, move |change| users_of_template(change, &pods));
-    let of_pod = controller.clone();
-    work(NAME, &of_pods, 2, move |key| {
-        let controller = of_pod.clone();
-        async move { controller.reconcile_pod(key).await }
-    });
-    work(NAME, &of_claims, 2, move |key| {
-        let controller = controller.clone();
-        async move { controller.reconcile_claim(key).await }
-    });
+    work_with(NAME, &of_pods, 2, &controller, |it, key| async move { it.reconcile_pod(key).await });
+    work_with(NAME, &of_claims, 2, &controller, |it, key| async move { it.reconcile_claim(key).await });
 }
 
 #[cfg(test)]

@@ -4,7 +4,8 @@ mod plan;
 
 use crate::Context;
 use crate::objects::time;
-use crate::runtime::{Key, Outcome, Queue, enqueue, work};
+use crate::reconcile::{ignore_missing, work_with};
+use crate::runtime::{Key, Outcome, Queue, enqueue};
 use jiff::Timestamp;
 use plan::{ServiceCidr, can_be_deleted};
 use serde_json::{Value, json};
@@ -120,13 +121,6 @@ impl Controller {
     }
 }
 
-fn ignore_missing(result: Result<Arc<Object>, Status>) -> Result<(), Status> {
-    match result {
-        Err(status) if !status.is_not_found() => Err(status),
-        _ => Ok(()),
-    }
-}
-
 /// The ServiceCIDRs that wait for their deletion.
 fn deleted(ranges: &Informer) -> impl Iterator<Item = Key> + use<> {
     ranges.filter(|range| range.meta().deleting()).into_iter().map(|range| Key::of(&range))
@@ -153,10 +147,7 @@ pub(crate) fn start(context: &Context) {
         });
         let all = controller.ranges.clone();
         enqueue(&controller.addresses, &queue, move |_| deleted(&all).collect());
-        work(NAME, &queue, 1, move |key| {
-            let controller = controller.clone();
-            async move { controller.reconcile(&key).await }
-        });
+        work_with(NAME, &queue, 1, &controller, |it, key| async move { it.reconcile(&key).await });
     });
 }
 

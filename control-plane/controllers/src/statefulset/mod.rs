@@ -8,13 +8,14 @@ use crate::Context;
 use crate::history::{History, Owner, Revision, Synced};
 use crate::objects::reference;
 use crate::podwriter::PodWriter;
+use crate::reconcile::{StatusWriter, record_write, work_with};
 use crate::runtime::{
-    CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, enqueue, enqueue_controllers, enqueue_objects, work,
+    CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, enqueue, enqueue_controllers, enqueue_objects,
 };
 use claims::{Claim, OwnerChange, names};
 use futures::future::join_all;
 use jiff::Timestamp;
-use model::{API_VERSION, KIND, Set, SetStatus, names_claim, parse_name, revision_of};
+use model::{API_VERSION, KIND, Set, names_claim, parse_name, revision_of};
 use plan::{Action, Input, Plan, Version, plan};
 use serde_json::{Value, json};
 use skep_client::{Change, DeleteOptions, Indexer, Informer, Reference, WriteOptions, typed};
@@ -44,7 +45,7 @@ struct Controller {
     claims: Informer,
     history: History,
     writer: PodWriter,
-    writes: ObservedWrites,
+    status: StatusWriter,
     claim_writes: ObservedWrites,
 }
 
@@ -52,12 +53,12 @@ struct Controller {
 pub(crate) fn start(context: &Context) {
     let client = context.client(CONTROLLER);
     let controller = Arc::new(Controller {
+        status: StatusWriter::new(client.clone(), STATEFUL_SETS),
         sets: context.informers.of(&STATEFUL_SETS),
         pods: context.informers.pods.clone(),
         claims: context.informers.of(&PERSISTENT_VOLUME_CLAIMS),
         history: History::new(client.clone(), context),
         writer: PodWriter::new(client, CONTROLLER),
-        writes: ObservedWrites::default(),
         claim_writes: ObservedWrites::default(),
     });
     let queue = Queue::default();
@@ -75,10 +76,7 @@ pub(crate) fn start(context: &Context) {
     });
     let all = controller.sets.clone();
     enqueue(&controller.claims, &queue, move |change| waiting_for_claim(change, &all));
-    work("statefulset", &queue, 5, move |key| {
-        let controller = controller.clone();
-        async move { controller.reconcile(&key).await }
-    });
+    work_with("statefulset", &queue, 5, &controller, |it, key| async move { it.reconcile(&key).await });
 }
 
 /// The sets that may wait for the end of a claim that was deleted now. A new pod gets a new claim instead.
@@ -95,7 +93,7 @@ fn waiting_for_claim(change: &Change, sets: &Informer) -> Vec<Key> {
 impl Controller {
     fn seen(&self, key: &Key) -> bool {
         self.writer.writes.observed(key, &self.pods)
-            && self.writes.observed(key, &self.sets)
+            && self.status.writes.observed(key, &self.sets)
             && self.claim_writes.observed(key, &self.claims)
             && self.history.observed(key)
     }
@@ -141,7 +139,9 @@ impl Controller {
             now: Timestamp::now(),
         });
         let result = self.apply_plan(key, &object, &plan).await;
-        self.write_status(key, &object, &set.status, &plan.status).await?;
+        if plan.status != set.status {
+            self.status.replace(key, object.value(), plan.status.value()).await?;
+        }
         let live: Vec<&str> = pods.iter().map(revision_of).chain([&*current.name]).collect();
         self.history.delete(key, &revisions_to_delete(&set, &synced, &live)).await?;
         result.map(|()| plan.requeue_after)
@@ -288,37 +288,11 @@ impl Controller {
         owners.extend(change.owner.clone());
         tree["metadata"]["ownerReferences"] = owners.into();
         let target = PERSISTENT_VOLUME_CLAIMS.item(&key.namespace, &change.claim);
-        match self.writer.client.update(&target, tree, &WriteOptions::default()).await {
-            Ok(claim) => {
-                self.claim_writes.record(key, claim.revision());
-                Ok(())
-            }
-            Err(status) if status.is_not_found() => Ok(()),
-            Err(status) => Err(status),
-        }
-    }
-
-    async fn write_status(
-        &self,
-        key: &Key,
-        object: &Object,
-        before: &SetStatus,
-        status: &SetStatus,
-    ) -> Result<(), Status> {
-        if before == status {
-            return Ok(());
-        }
-        let mut tree = object.value();
-        tree["status"] = status.value();
-        let target = STATEFUL_SETS.item(&key.namespace, &key.name).sub("status");
-        match self.writer.client.update(&target, tree, &WriteOptions::default()).await {
-            Ok(set) => {
-                self.writes.record(key, set.revision());
-                Ok(())
-            }
-            Err(status) if status.is_not_found() => Ok(()),
-            Err(status) => Err(status),
-        }
+        record_write(
+            &self.claim_writes,
+            key,
+            self.writer.client.update(&target, tree, &WriteOptions::default()).await,
+        )
     }
 }
 

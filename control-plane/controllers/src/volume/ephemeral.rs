@@ -1,7 +1,8 @@
 //! Claims of generic ephemeral volumes (KEP-1698), named after pod and volume and owned by the pod.
 
 use crate::Context;
-use crate::runtime::{Key, Outcome, Queue, enqueue, work};
+use crate::reconcile::work_with;
+use crate::runtime::{Key, Outcome, Queue, enqueue};
 use serde_json::{Value, json};
 use skep_client::{Client, ClientExt, Informer, Recorder, Reference, WriteOptions};
 use skep_object::Object;
@@ -108,10 +109,7 @@ pub(crate) fn start(context: &Context) {
         let deleted = change.old.iter().filter(|_| change.new.is_none());
         deleted.flat_map(|claim| possible_pods(claim)).collect()
     });
-    work(NAME, &queue, 2, move |key| {
-        let controller = controller.clone();
-        async move { controller.reconcile(key).await }
-    });
+    work_with(NAME, &queue, 2, &controller, |it, key| async move { it.reconcile(key).await });
 }
 
 #[cfg(test)]

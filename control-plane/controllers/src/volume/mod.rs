@@ -12,7 +12,8 @@ mod tests;
 mod unused;
 
 use crate::Context;
-use crate::runtime::{CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, enqueue, enqueue_objects, work};
+use crate::reconcile::{record_events, work_with};
+use crate::runtime::{CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, enqueue, enqueue_objects};
 use consumers::{claims_of_waiting_pod, waiting_pods};
 use plan::{ClaimAction, Event, FIRST_CONSUMER, VolumeAction};
 use serde_json::{Value, json};
@@ -98,12 +99,7 @@ impl Binder {
     }
 
     fn record(&self, kind: &str, about: &Object, Event(warning, reason, message): Event) {
-        let about = Reference::to("v1", kind, about);
-        if warning {
-            self.events.warning(&about, reason, message);
-        } else {
-            self.events.normal(&about, reason, message);
-        }
+        record_events(&self.events, &Reference::to("v1", kind, about), &[(warning, reason, message)]);
     }
 
     async fn claim(&self, key: &Key) -> Outcome {
@@ -326,9 +322,6 @@ pub(crate) fn start(context: &Context) {
         for informer in &informers {
             informer.synced().await;
         }
-        work(NAME, &queue_of_work, 1, move |key| {
-            let binder = binder.clone();
-            async move { binder.reconcile(key).await }
-        });
+        work_with(NAME, &queue_of_work, 1, &binder, |it, key| async move { it.reconcile(key).await });
     });
 }

@@ -6,6 +6,7 @@ use super::uptime::Uptime;
 use super::zones::{Check, Evictions, Health};
 use crate::Context;
 use crate::objects::{self, reference};
+use crate::reconcile::work_with;
 use crate::runtime::{Key, Outcome, Queue, enqueue_objects, work};
 use futures::StreamExt;
 use jiff::Timestamp;
@@ -125,15 +126,9 @@ pub(crate) fn start(context: &Context) {
     controller.nodes.add_event_handler(move |change| record_removal(&events, change));
     let queue = Queue::default();
     enqueue_objects(&controller.nodes, &queue);
-    let worker = controller.clone();
-    work("node-lifecycle", &queue, 8, move |key| {
-        let controller = worker.clone();
-        async move { controller.reconcile(&key).await }
-    });
-    let worker = controller.clone();
-    work("node-lifecycle-pods", &controller.marking, 2, move |key| {
-        let controller = worker.clone();
-        async move { controller.mark_pods(&key.name).await }
+    work_with("node-lifecycle", &queue, 8, &controller, |it, key| async move { it.reconcile(&key).await });
+    work_with("node-lifecycle-pods", &controller.marking, 2, &controller, |it, key| async move {
+        it.mark_pods(&key.name).await
     });
     let timer = Queue::default();
     timer.add(Key::new("", "all"));

@@ -10,7 +10,8 @@ mod tests;
 
 use crate::Context;
 use crate::index::Index;
-use crate::runtime::{Key, Outcome, Queue, work};
+use crate::reconcile::work_with;
+use crate::runtime::{Key, Outcome, Queue};
 use index::VolumeNames;
 use model::{Attachment, User, Volume};
 use parking_lot::Mutex;
@@ -395,9 +396,6 @@ pub(crate) fn start(context: &Context) {
         follow_changes(&controller);
         let queue = controller.queue.clone();
         // One worker, so that two nodes never attach the same volume at a time.
-        work(NAME, &queue, 1, move |key| {
-            let controller = controller.clone();
-            async move { controller.reconcile(&key.name).await }
-        });
+        work_with(NAME, &queue, 1, &controller, |it, key| async move { it.reconcile(&key.name).await });
     });
 }

@@ -10,7 +10,8 @@ mod terms;
 mod tests;
 
 use crate::Context;
-use crate::runtime::{CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, enqueue, work};
+use crate::reconcile::{ignore_missing, work_with};
+use crate::runtime::{CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, enqueue};
 use jiff::Timestamp;
 use model::{
     Claim, Node, Volume, has_finalizer, is_elsewhere, node_of_claim, node_of_volume, without_finalizer,
@@ -215,10 +216,9 @@ impl Controller {
                     self.update_volume(key, without_finalizer(&volume)).await?;
                 }
                 let preconditions = DeleteOptions { uid: Some(meta.uid), ..DeleteOptions::default() };
-                match self.client.delete(&PERSISTENT_VOLUMES.object(meta.name), &preconditions).await {
-                    Err(status) if !status.is_not_found() => return Err(status),
-                    _ => {}
-                }
+                ignore_missing(
+                    self.client.delete(&PERSISTENT_VOLUMES.object(meta.name), &preconditions).await,
+                )?;
             }
             Action::Purge(volume) => {
                 let revision = text(&volume, "/metadata/resourceVersion").parse().ok();
@@ -368,11 +368,7 @@ async fn run(controller: Arc<Controller>, creates_class: bool) {
         volume.and_then(|volume| node_of(&volume)).map(|node| Key::new("", &node)).into_iter().collect()
     });
     watch_nodes(&controller, &queue);
-    let worker = controller.clone();
-    work(NAME, &queue, 1, move |key| {
-        let controller = worker.clone();
-        async move { controller.reconcile(&key.name).await }
-    });
+    work_with(NAME, &queue, 1, &controller, |it, key| async move { it.reconcile(&key.name).await });
     tokio::join!(class::allow_growth(&controller.client, classes), async {
         if creates_class {
             class::create(&controller.client, classes).await;
