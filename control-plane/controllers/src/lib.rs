@@ -51,6 +51,7 @@ mod tests;
 mod tokens;
 mod trigger_times;
 mod volume;
+mod workload;
 
 pub use authority::{AccountToken, Authority};
 pub use dns::ClusterDns;

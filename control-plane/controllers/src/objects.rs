@@ -1,18 +1,22 @@
 //! Functions on objects of any kind, and the metadata of the workloads that controllers decode in full. Pure: no clock or I/O.
 
 use jiff::Timestamp;
-use serde::Deserialize;
-use serde::de::IgnoredAny;
+use serde::de::value::MapAccessDeserializer;
+use serde::de::{IgnoredAny, MapAccess};
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use skep_client::Reference;
 use skep_object::conditions::{self, Condition};
 use skep_object::disruption::DISRUPTION_TARGET;
 use skep_object::meta::OwnerReference;
 use skep_object::{Meta, Object};
+use skep_views::FromTree;
+use skep_views::decode::{Field, Mode};
 use std::collections::BTreeMap;
+use std::ops::Deref;
 
 /// The metadata of a workload, with all annotations, since some controllers copy them.
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct ObjectMeta {
     #[serde(flatten)]
@@ -28,6 +32,62 @@ impl ObjectMeta {
     pub(crate) fn annotation(&self, key: &str) -> Option<&str> {
         self.annotations.as_ref()?.get(key).map(String::as_str)
     }
+}
+
+// `IgnoredAny` equals itself, but does not say so.
+impl Eq for ObjectMeta {}
+
+impl Deref for ObjectMeta {
+    type Target = Meta;
+
+    fn deref(&self) -> &Meta {
+        &self.meta
+    }
+}
+
+impl Field for ObjectMeta {
+    fn from_map<'de, A: MapAccess<'de>>(map: A, _: Mode) -> Result<Option<Self>, A::Error> {
+        Self::deserialize(MapAccessDeserializer::new(map)).map(Some)
+    }
+}
+
+/// A view together with its tree, for what is read and also written back with its unknown fields.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[serde(transparent)]
+pub(crate) struct WithTree<V> {
+    pub(crate) tree: Value,
+    #[serde(skip)]
+    view: V,
+}
+
+impl<V: FromTree> From<Value> for WithTree<V> {
+    fn from(tree: Value) -> Self {
+        WithTree { view: V::from_tree(&tree), tree }
+    }
+}
+
+impl<V> Deref for WithTree<V> {
+    type Target = V;
+
+    fn deref(&self) -> &V {
+        &self.view
+    }
+}
+
+impl<V: FromTree> Field for WithTree<V> {
+    fn from_map<'de, A: MapAccess<'de>>(map: A, mode: Mode) -> Result<Option<Self>, A::Error> {
+        Ok(Value::from_map(map, mode)?.map(Self::from))
+    }
+}
+
+/// Sets an annotation of an object.
+pub(crate) fn annotate(tree: &mut Value, key: &str, value: impl Into<Value>) {
+    tree["metadata"]["annotations"][key] = value.into();
+}
+
+/// Sets a label of an object or template.
+pub(crate) fn set_label(tree: &mut Value, key: &str, value: impl Into<Value>) {
+    tree["metadata"]["labels"][key] = value.into();
 }
 
 /// The owner reference to an object's controller.
@@ -46,19 +106,6 @@ pub(crate) fn controlled_by(meta: &Meta, uid: &str) -> bool {
 /// The object that an event is about.
 pub(crate) fn reference(api_version: &str, kind: &str, object: &Object) -> Reference {
     Reference::to(api_version, kind, object)
-}
-
-/// A number, or a percentage of `of`, rounded up or down (`GetScaledValueFromIntOrPercent`).
-pub(crate) fn scaled(value: Option<&Value>, of: i64, up: bool) -> i64 {
-    match value {
-        Some(Value::Number(n)) => n.as_i64().unwrap_or(0),
-        Some(Value::String(text)) => {
-            let percent: i64 = text.strip_suffix('%').and_then(|p| p.parse().ok()).unwrap_or(0);
-            let product = percent.saturating_mul(of);
-            if up { product.saturating_add(99) / 100 } else { product / 100 }
-        }
-        _ => 0,
-    }
 }
 
 /// An instant in the format of `metav1.Time`, with a resolution of seconds.

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 pub(crate) use skep_memory_api::Api;
 use skep_object::Object;
-use skep_views::{Decoded, View};
+use skep_views::{Decoded, FromTree, View};
 use std::sync::Arc;
 
 /// An object that is not stored.
@@ -14,6 +14,11 @@ pub(crate) fn object_of(tree: &Value) -> Arc<Object> {
 /// An object that is not stored, with its view.
 pub(crate) fn decoded<V: View>(tree: &Value) -> Decoded<V> {
     Decoded::new(object_of(tree))
+}
+
+/// The view of a tree, or of a part of one.
+pub(crate) fn view<V: FromTree>(tree: &Value) -> V {
+    V::from_tree(tree)
 }
 
 /// Sets a field of the [`skep_object::Meta`], and keeps the view with all assignments to it.

@@ -202,6 +202,7 @@ impl History {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::view;
     use serde_json::{Value, json};
 
     fn at(seconds: i64) -> Timestamp {
@@ -209,8 +210,7 @@ mod tests {
     }
 
     fn spec(least: i64, most: i64, behavior: Value) -> Spec {
-        serde_json::from_value(json!({"minReplicas": least, "maxReplicas": most, "behavior": behavior}))
-            .unwrap()
+        view(&json!({"minReplicas": least, "maxReplicas": most, "behavior": behavior}))
     }
 
     fn rules(window: i64, select: &str, policies: &[(&str, i64, i64)]) -> Value {

@@ -14,10 +14,9 @@ use crate::{Context, ManagedResource};
 use jiff::Timestamp;
 use limits::History;
 use metrics::Metrics;
-use model::{Scale, Spec};
+use model::{Autoscaler, Scale, Spec};
 use parking_lot::Mutex;
 use plan::{BoundsCheck, Input, check_bounds, decide};
-use serde::Deserialize;
 use skep_client::{Change, Client, Collection, Informer, Recorder, Target, WriteOptions, typed};
 use skep_object::{GroupVersion, LabelSelector, Object, Status};
 use skep_views::PodObject;
@@ -45,12 +44,6 @@ struct Controller {
 
 /// Pod selector of each autoscaler's target.
 type PodSelectors = Mutex<BTreeMap<Key, LabelSelector>>;
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Autoscaler {
-    spec: Spec,
-}
 
 /// Starts the controller.
 pub(crate) fn start(context: &Context) {
@@ -141,7 +134,7 @@ impl Controller {
         let message = "the HPA controller was able to get the target's current scale";
         update.condition("AbleToScale", true, "SucceededGetScale", message);
         let now = Timestamp::now();
-        let current = scale.spec.replicas;
+        let current = scale.replicas;
         self.histories.lock().entry(key.clone()).or_default().begin(current, now);
         if update.is_scaled_to_zero() {
             // If another client has scaled the target up, its next change to zero has to last.

@@ -1,9 +1,10 @@
 //! The fields that the autoscaler reads of its own objects, of scales and metrics.
 
+use crate::objects::WithTree;
 use jiff::{SignedDuration, Timestamp};
-use serde::Deserialize;
 use serde_json::Value;
 use skep_object::Quantity;
+use skep_views::{Reference, views};
 use std::collections::BTreeMap;
 
 /// A metric of one pod.
@@ -29,112 +30,84 @@ pub(super) enum Reading {
     Values(Vec<i64>),
 }
 
-/// `spec` of a HorizontalPodAutoscaler.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct Spec {
-    pub(super) scale_target_ref: Reference,
-    pub(super) min_replicas: Option<i64>,
-    pub(super) max_replicas: i64,
-    pub(super) metrics: Vec<Metric>,
-    pub(super) behavior: Option<Behavior>,
-}
-
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct Reference {
-    pub(super) api_version: String,
-    pub(super) kind: String,
-    pub(super) name: String,
-}
-
-/// `MetricSpec`: one of the sources is set.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct Metric {
-    #[serde(rename = "type")]
-    pub(super) kind: String,
-    pub(super) resource: Option<Source>,
-    pub(super) container_resource: Option<Source>,
-    pub(super) pods: Option<Source>,
-    pub(super) object: Option<Source>,
-    pub(super) external: Option<Source>,
-}
-
-/// The fields of all metric sources.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct Source {
-    /// Name of the resource.
-    pub(super) name: String,
-    pub(super) container: String,
-    pub(super) described_object: Value,
-    pub(super) metric: Value,
-    pub(super) target: Target,
-}
-
-impl Source {
-    pub(super) fn metric_name(&self) -> &str {
-        self.metric["name"].as_str().unwrap_or_default()
+views! {
+    /// A HorizontalPodAutoscaler.
+    pub(super) struct Autoscaler: View {
+        spec: Spec = "spec",
     }
-}
 
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct Target {
-    pub(super) value: Option<String>,
-    pub(super) average_value: Option<String>,
-    pub(super) average_utilization: Option<i64>,
+    /// `spec` of a HorizontalPodAutoscaler.
+    pub(super) struct Spec {
+        scale_target_ref: Reference = "scaleTargetRef",
+        min_replicas: Option<i64> = "minReplicas",
+        max_replicas: i64 = "maxReplicas",
+        metrics: Box<[Metric]> = "metrics",
+        behavior: Option<Behavior> = "behavior",
+    }
+
+    /// `MetricSpec`: one of the sources is set.
+    pub(super) struct Metric {
+        kind: String = "type",
+        resource: Option<Source> = "resource",
+        container_resource: Option<Source> = "containerResource",
+        pods: Option<Source> = "pods",
+        object: Option<Source> = "object",
+        external: Option<Source> = "external",
+    }
+
+    /// The fields of all metric sources.
+    pub(super) struct Source {
+        /// Name of the resource.
+        name: String = "name",
+        container: String = "container",
+        described_object: WithTree<Reference> = "describedObject",
+        metric: WithTree<MetricIdentifier> = "metric",
+        target: Target = "target",
+    }
+
+    pub(super) struct MetricIdentifier {
+        name: String = "name",
+        selector: Value = "selector",
+    }
+
+    pub(super) struct Target {
+        value: Option<String> = "value",
+        average_value: Option<String> = "averageValue",
+        average_utilization: Option<i64> = "averageUtilization",
+    }
+
+    pub(super) struct Behavior {
+        scale_up: Option<Rules> = "scaleUp",
+        scale_down: Option<Rules> = "scaleDown",
+    }
+
+    /// `HPAScalingRules` for one direction.
+    pub(super) struct Rules {
+        stabilization_window_seconds: Option<i64> = "stabilizationWindowSeconds",
+        select_policy: String = "selectPolicy",
+        policies: Box<[Policy]> = "policies",
+        tolerance: Option<String> = "tolerance",
+    }
+
+    pub(super) struct Policy {
+        kind: String = "type",
+        value: i64 = "value",
+        period_seconds: i64 = "periodSeconds",
+    }
+
+    /// The scale subresource of a target.
+    pub(super) struct Scale: View {
+        replicas: i64 = "spec" / "replicas",
+        status: ScaleStatus = "status",
+    }
+
+    pub(super) struct ScaleStatus {
+        replicas: i64 = "replicas",
+        selector: String = "selector",
+    }
 }
 
 /// A quantity in thousandths.
 pub(super) fn milli(text: &str) -> i64 {
     Quantity::parse(text).unwrap_or_default().milli_value()
-}
-
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct Behavior {
-    pub(super) scale_up: Option<Rules>,
-    pub(super) scale_down: Option<Rules>,
-}
-
-/// `HPAScalingRules` for one direction.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct Rules {
-    pub(super) stabilization_window_seconds: Option<i64>,
-    pub(super) select_policy: String,
-    pub(super) policies: Vec<Policy>,
-    pub(super) tolerance: Option<String>,
-}
-
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct Policy {
-    #[serde(rename = "type")]
-    pub(super) kind: String,
-    pub(super) value: i64,
-    pub(super) period_seconds: i64,
-}
-
-/// The scale subresource of a target.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default)]
-pub(super) struct Scale {
-    pub(super) spec: ScaleSpec,
-    pub(super) status: ScaleStatus,
-}
-
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default)]
-pub(super) struct ScaleSpec {
-    pub(super) replicas: i64,
-}
-
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default)]
-pub(super) struct ScaleStatus {
-    pub(super) replicas: i64,
-    pub(super) selector: String,
 }

@@ -4,6 +4,7 @@ use crate::objects::{set_condition, time};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use skep_object::conditions::{self, Condition};
+use skep_views::{FromTree, Header};
 
 /// The condition that tells a target that the autoscaler has scaled to zero from one that a person has turned off.
 const SCALED_TO_ZERO: &str = "ScaledToZero";
@@ -25,7 +26,7 @@ impl StatusUpdate {
     /// Starts from the object's current status.
     pub(super) fn new(object: &Value, now: Timestamp) -> Self {
         let tree = object.get("status").filter(|status| status.is_object()).cloned();
-        let generation = object["metadata"]["generation"].as_i64().unwrap_or(0);
+        let generation = Header::from_tree(object).metadata.generation.unwrap_or(0);
         let mut status = tree.unwrap_or_else(|| json!({}));
         status["observedGeneration"] = (generation > 0).then_some(generation).into();
         StatusUpdate { object: json!({"status": status}), generation, now, events: Vec::new() }
@@ -74,12 +75,8 @@ impl StatusUpdate {
     /// Sets the current and, if known, the desired replica count.
     pub(super) fn replicas(&mut self, current: i64, desired: Option<i64>) {
         self.status()["currentReplicas"] = current.into();
-        if let Some(desired) = desired {
-            self.status()["desiredReplicas"] = desired.into();
-        }
-        if self.status()["desiredReplicas"].is_null() {
-            self.status()["desiredReplicas"] = 0.into();
-        }
+        let shown = &mut self.status()["desiredReplicas"];
+        *shown = desired.or(shown.as_i64()).unwrap_or(0).into();
     }
 
     /// Sets `lastScaleTime`.
@@ -89,13 +86,13 @@ impl StatusUpdate {
 
     /// The object with the new status; `None` if it is unchanged.
     pub(super) fn written(&self, object: &Value) -> Option<Value> {
-        let mut out = object.clone();
         let mut tree = self.object["status"].clone();
         if let Some(map) = tree.as_object_mut() {
             map.retain(|_, value| !value.is_null());
         }
+        let mut out = object.clone();
         out["status"] = tree;
-        (out["status"] != object["status"]).then_some(out)
+        (out != *object).then_some(out)
     }
 }
 

@@ -16,8 +16,8 @@ use skep_client::{
     Client, ClientExt, DeleteOptions, Informer, Propagation, Recorder, Reference, WriteOptions, typed,
 };
 use skep_object::{Object, Status};
-use skep_views::JobObject;
 use skep_views::collections::{CRON_JOBS, JOBS};
+use skep_views::{FromTree, Header, JobObject};
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -119,8 +119,7 @@ impl Controller {
     async fn missing(&self, key: &Key, cron: &CronJob, own: &[JobObject]) -> Result<HashSet<String>, Status> {
         let mut missing = HashSet::new();
         for job in &cron.status.active {
-            let (name, uid) =
-                (job["name"].as_str().unwrap_or_default(), job["uid"].as_str().unwrap_or_default());
+            let (name, uid) = (job.name.as_str(), job.uid.as_str());
             if own.iter().any(|known| *known.meta().uid == *uid) {
                 continue;
             }
@@ -195,9 +194,9 @@ impl Controller {
                 job
             }
             Err(status) if status.is_already_exists() => {
-                let name = start.body["metadata"]["name"].as_str().unwrap_or_default();
+                let name = Header::from_tree(&start.body).metadata.name;
                 // The status update after its creation may have failed. A Job of another owner is left alone.
-                let found = self.client.get(&within.object(name)).await?;
+                let found = self.client.get(&within.object(&*name)).await?;
                 if !controlled_by(found.meta(), &cron.meta().uid) {
                     return Ok(());
                 }
@@ -209,7 +208,7 @@ impl Controller {
             }
         };
         if !status.has(&job.meta().uid) {
-            status.active.push(job_reference(job.meta(), job.revision()));
+            status.add(job_reference(job.meta(), job.revision()));
         }
         status.last_schedule_time = Some(start.at);
         Ok(())

@@ -1,12 +1,11 @@
 //! The fields that the controller reads of CronJobs, and the Jobs that it creates.
 
-use crate::objects::{ObjectMeta, controller_reference};
+use crate::objects::{ObjectMeta, WithTree, controller_reference};
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
-use serde::Deserialize;
 use serde_json::{Value, json};
 use skep_object::schedule::{Schedule, ScheduleError, time_zone};
-use skep_views::{ConditionStatus, JobObject};
+use skep_views::{ConditionStatus, JobObject, Reference, strings, views};
 
 pub(super) const API_VERSION: &str = "batch/v1";
 pub(super) const KIND: &str = "CronJob";
@@ -15,41 +14,52 @@ const SCHEDULED: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
 /// If the clock is set back by up to this much, no scheduled time is repeated.
 const MAX_SETBACK: SignedDuration = SignedDuration::from_hours(3);
 
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct CronJob {
-    pub(super) metadata: ObjectMeta,
-    pub(super) spec: Spec,
-    pub(super) status: CronStatus,
+strings! {
+    /// What happens if a Job is due while an earlier one runs.
+    pub(super) enum Concurrency { Forbid, Replace }
 }
 
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct Spec {
-    pub(super) schedule: String,
-    pub(super) time_zone: Option<String>,
-    pub(super) starting_deadline_seconds: Option<i64>,
-    pub(super) concurrency_policy: String,
-    pub(super) suspend: bool,
-    pub(super) job_template: Value,
-    pub(super) successful_jobs_history_limit: Option<usize>,
-    pub(super) failed_jobs_history_limit: Option<usize>,
-}
+views! {
+    pub(super) struct CronJob: View {
+        metadata: ObjectMeta = "metadata",
+        spec: Spec = "spec",
+        status: CronStatus = "status",
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct CronStatus {
-    /// References to running Jobs.
-    pub(super) active: Vec<Value>,
-    pub(super) last_schedule_time: Option<Timestamp>,
-    pub(super) last_successful_time: Option<Timestamp>,
+    pub(super) struct Spec {
+        schedule: String = "schedule",
+        time_zone: Option<String> = "timeZone",
+        starting_deadline_seconds: Option<i64> = "startingDeadlineSeconds",
+        concurrency_policy: Concurrency = "concurrencyPolicy",
+        suspend: bool = "suspend",
+        job_template: JobTemplate = "jobTemplate",
+        successful_jobs_history_limit: Option<u32> = "successfulJobsHistoryLimit",
+        failed_jobs_history_limit: Option<u32> = "failedJobsHistoryLimit",
+    }
+
+    pub(super) struct JobTemplate {
+        metadata: TemplateMeta = "metadata",
+        spec: Value = "spec",
+    }
+
+    pub(super) struct TemplateMeta {
+        labels: Option<Value> = "labels",
+        annotations: Value = "annotations",
+    }
+
+    pub(super) struct CronStatus {
+        /// References to running Jobs.
+        active: Box<[WithTree<Reference>]> = "active",
+        last_schedule_time: Option<Timestamp> = "lastScheduleTime",
+        last_successful_time: Option<Timestamp> = "lastSuccessfulTime",
+    }
 }
 
 impl CronStatus {
     pub(super) fn value(&self) -> Value {
         let mut out = json!({});
         if !self.active.is_empty() {
-            out["active"] = self.active.clone().into();
+            out["active"] = json!(self.active);
         }
         for (field, at) in
             [("lastScheduleTime", self.last_schedule_time), ("lastSuccessfulTime", self.last_successful_time)]
@@ -62,11 +72,15 @@ impl CronStatus {
     }
 
     pub(super) fn has(&self, uid: &str) -> bool {
-        self.active.iter().any(|known| known["uid"] == uid)
+        self.active.iter().any(|known| known.uid == uid)
     }
 
     pub(super) fn forget(&mut self, uid: &str) {
-        self.active.retain(|known| known["uid"] != uid);
+        self.active = self.active.iter().filter(|known| known.uid != uid).cloned().collect();
+    }
+
+    pub(super) fn add(&mut self, reference: Value) {
+        self.active = self.active.iter().cloned().chain([reference.into()]).collect();
     }
 }
 
@@ -111,7 +125,7 @@ impl CronJob {
 
     /// The name of the Job for a scheduled time; it is deterministic, so that no scheduled time gets two Jobs.
     pub(super) fn job_name(&self, at: Timestamp) -> String {
-        format!("{}-{}", self.metadata.meta.name, at.as_second().div_euclid(60))
+        format!("{}-{}", self.metadata.name, at.as_second().div_euclid(60))
     }
 
     /// The Job for a scheduled time.
@@ -121,15 +135,14 @@ impl CronJob {
         let mut metadata = json!({
             "name": self.job_name(at),
             "namespace": meta.namespace,
+            "annotations": template.metadata.annotations,
             "ownerReferences": [controller_reference(API_VERSION, KIND, &meta.name, &meta.uid)],
         });
-        if let Some(labels) = template.pointer("/metadata/labels") {
+        if let Some(labels) = &template.metadata.labels {
             metadata["labels"] = labels.clone();
         }
-        let annotations = template.pointer("/metadata/annotations").filter(|a| a.is_object());
-        metadata["annotations"] = annotations.cloned().unwrap_or_else(|| json!({}));
         metadata["annotations"][SCHEDULED] = local(at, self.zone()?).into();
-        let spec = template.get("spec").cloned().unwrap_or_default();
+        let spec = &template.spec;
         Ok(json!({"apiVersion": API_VERSION, "kind": "Job", "metadata": metadata, "spec": spec}))
     }
 }

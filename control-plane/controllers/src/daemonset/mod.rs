@@ -174,7 +174,7 @@ impl Controller {
         let pods = self.writer.claim(key, meta, &reference, PodObject::all(pods), matches).await?;
         let hash = self.current_hash(key, &mut synced, &pods).await?;
         let backoff_key = |node: &str| BackoffKey {
-            uid: set.metadata.meta.uid.to_string(),
+            uid: set.metadata.uid.to_string(),
             generation: set.status.observed_generation,
             node: node.to_owned(),
         };
@@ -273,7 +273,7 @@ impl Controller {
         let live: HashSet<&str> =
             pods.iter().filter_map(|p| p.meta().labels.get(HASH_LABEL)).map(|l| &**l).collect();
         let others = synced.others.iter().map(|r| (r.name(), r.label(HASH_LABEL).unwrap_or_default()));
-        let limit = set.spec.revision_history_limit.unwrap_or(10);
+        let limit = set.spec.revision_history_limit.unwrap_or(10) as usize;
         self.history.delete(key, &revisions_to_delete(others, limit, &live)).await
     }
 

@@ -1,13 +1,13 @@
 //! The fields that the DaemonSet controller reads of DaemonSets, and the pods that it creates.
 
-use crate::objects::{ObjectMeta, controller_reference, scaled};
+use crate::objects::{ObjectMeta, WithTree, controller_reference, set_label};
 use crate::replicaset::pod_from;
-use serde::Deserialize;
-use serde_json::{Map, Value, json};
+use crate::workload::{Amount, RollingUpdate, Strategy, StrategyType};
+use serde_json::{Value, json};
 use skep_object::scheduling::RequiredNodeAffinity;
 use skep_object::taint::{Toleration, find_untolerated};
 use skep_object::well_known;
-use skep_views::{NodeObject, Pod, PodObject};
+use skep_views::{FromTree, NodeObject, Pod, PodObject, views};
 
 pub(super) const API_VERSION: &str = "apps/v1";
 pub(super) const KIND: &str = "DaemonSet";
@@ -30,51 +30,39 @@ const TOLERATED: [(&str, &str); 6] = [
 /// Tolerated by pods in the host network only.
 const TOLERATED_BY_HOST: (&str, &str) = (well_known::NETWORK_UNAVAILABLE, "NoSchedule");
 
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct DaemonSet {
-    pub(super) metadata: ObjectMeta,
-    pub(super) spec: Spec,
-    pub(super) status: SetStatus,
-}
+views! {
+    pub(super) struct DaemonSet: View {
+        metadata: ObjectMeta = "metadata",
+        spec: Spec = "spec",
+        status: SetStatus = "status",
+    }
 
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct Spec {
-    pub(super) selector: Value,
-    pub(super) template: Value,
-    pub(super) update_strategy: Strategy,
-    pub(super) min_ready_seconds: u64,
-    pub(super) revision_history_limit: Option<usize>,
-}
+    pub(super) struct Spec {
+        selector: Value = "selector",
+        template: Value = "template",
+        update_strategy: Strategy = "updateStrategy",
+        min_ready_seconds: u64 = "minReadySeconds",
+        revision_history_limit: Option<u32> = "revisionHistoryLimit",
+    }
 
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct Strategy {
-    #[serde(rename = "type")]
-    pub(super) kind: String,
-    pub(super) rolling_update: Option<RollingUpdate>,
-}
+    /// What decides about the nodes of a template's pods, besides their affinity.
+    struct PodSpec {
+        node_name: String = "nodeName",
+        host_network: bool = "hostNetwork",
+        tolerations: Box<[WithTree<Toleration>]> = "tolerations",
+    }
 
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct RollingUpdate {
-    pub(super) max_unavailable: Option<Value>,
-    pub(super) max_surge: Option<Value>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct SetStatus {
-    pub(super) desired_number_scheduled: i64,
-    pub(super) current_number_scheduled: i64,
-    pub(super) number_misscheduled: i64,
-    pub(super) number_ready: i64,
-    pub(super) updated_number_scheduled: i64,
-    pub(super) number_available: i64,
-    pub(super) number_unavailable: i64,
-    pub(super) observed_generation: i64,
-    pub(super) collision_count: i64,
+    pub(super) struct SetStatus {
+        desired_number_scheduled: i64 = "desiredNumberScheduled",
+        current_number_scheduled: i64 = "currentNumberScheduled",
+        number_misscheduled: i64 = "numberMisscheduled",
+        number_ready: i64 = "numberReady",
+        updated_number_scheduled: i64 = "updatedNumberScheduled",
+        number_available: i64 = "numberAvailable",
+        number_unavailable: i64 = "numberUnavailable",
+        observed_generation: i64 = "observedGeneration",
+        collision_count: i64 = "collisionCount",
+    }
 }
 
 impl SetStatus {
@@ -131,22 +119,22 @@ pub(super) enum Fit {
 
 impl DaemonSet {
     pub(super) fn rolling(&self) -> bool {
-        self.spec.update_strategy.kind == "RollingUpdate"
+        self.spec.update_strategy.kind == StrategyType::RollingUpdate
     }
 
-    fn limit(&self, of: i64, which: fn(&RollingUpdate) -> &Option<Value>) -> i64 {
+    fn limit(&self, of: i64, which: fn(&RollingUpdate) -> Option<Amount>) -> i64 {
         let rolling = self.spec.update_strategy.rolling_update.as_ref().filter(|_| self.rolling());
-        rolling.map_or(0, |r| scaled(which(r).as_ref(), of, true))
+        rolling.and_then(which).map_or(0, |most| most.scaled(of, true))
     }
 
     /// Number of nodes that may run a second pod during an update.
     pub(super) fn max_surge(&self, of: i64) -> i64 {
-        self.limit(of, |r| &r.max_surge)
+        self.limit(of, |r| r.max_surge)
     }
 
     /// Number of nodes that may lack an available pod during an update.
     pub(super) fn max_unavailable(&self, of: i64) -> i64 {
-        self.limit(of, |r| &r.max_unavailable)
+        self.limit(of, |r| r.max_unavailable)
     }
 
     fn generation(&self) -> Option<&str> {
@@ -162,12 +150,12 @@ impl DaemonSet {
 
     /// The template's requirements on a node, with the tolerations that all daemon pods get.
     pub(super) fn placement(&self) -> Placement {
-        let spec = self.spec.template.get("spec").cloned().unwrap_or_default();
-        let tolerations = tolerations(&spec);
+        let tree = &self.spec.template["spec"];
+        let spec = PodSpec::from_tree(tree);
         Placement {
-            node_name: spec.get("nodeName").and_then(Value::as_str).unwrap_or_default().to_owned(),
-            affinity: RequiredNodeAffinity::from_spec(&spec),
-            tolerations: serde_json::from_value(tolerations.into()).unwrap_or_default(),
+            affinity: RequiredNodeAffinity::from_spec(tree),
+            tolerations: tolerations(&spec).iter().map(|one| Toleration::clone(one)).collect(),
+            node_name: spec.node_name,
         }
     }
 
@@ -176,21 +164,13 @@ impl DaemonSet {
         let meta = &self.metadata.meta;
         let owner = controller_reference(API_VERSION, KIND, &meta.name, &meta.uid);
         let mut pod = pod_from(&self.spec.template, &meta.name, owner);
-        let labels = pod["metadata"]["labels"].as_object().cloned().unwrap_or_default();
-        let mut labels: Map<String, Value> = labels;
-        labels.insert(HASH_LABEL.into(), hash.into());
+        set_label(&mut pod, HASH_LABEL, hash);
         if let Some(generation) = self.generation() {
-            labels.insert(GENERATION_LABEL.into(), generation.into());
+            set_label(&mut pod, GENERATION_LABEL, generation);
         }
-        pod["metadata"]["labels"] = labels.into();
-        pod["spec"]["tolerations"] = tolerations(&pod["spec"]).into();
-        for (parent, child) in [("spec", "affinity"), ("affinity", "nodeAffinity")] {
-            let at = if parent == "spec" { &mut pod["spec"] } else { &mut pod["spec"]["affinity"] };
-            if !at[child].is_object() {
-                at[child] = json!({});
-            }
-        }
-        pod["spec"]["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"] = json!({
+        let spec = &mut pod["spec"];
+        spec["tolerations"] = json!(tolerations(&PodSpec::from_tree(spec)));
+        spec["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"] = json!({
             "nodeSelectorTerms": [{"matchFields": [{"key": NODE_NAME, "operator": "In", "values": [node]}]}]
         });
         pod
@@ -198,13 +178,12 @@ impl DaemonSet {
 }
 
 /// The pod's tolerations and those that all daemon pods get; a toleration of the same taint is replaced.
-fn tolerations(spec: &Value) -> Vec<Value> {
-    let mut out = spec.get("tolerations").and_then(Value::as_array).cloned().unwrap_or_default();
-    let by_host = spec.get("hostNetwork").is_some_and(|on| on == true).then_some(TOLERATED_BY_HOST);
+fn tolerations(spec: &PodSpec) -> Vec<WithTree<Toleration>> {
+    let mut out = spec.tolerations.to_vec();
+    let by_host = spec.host_network.then_some(TOLERATED_BY_HOST);
     for (key, effect) in TOLERATED.into_iter().chain(by_host) {
-        let new = json!({"key": key, "operator": "Exists", "effect": effect});
-        let same = |t: &Value| t["key"] == key && t["effect"] == effect && t["operator"] == "Exists";
-        match out.iter_mut().find(|t| same(t)) {
+        let new = json!({"key": key, "operator": "Exists", "effect": effect}).into();
+        match out.iter_mut().find(|t| t.key == key && t.effect == effect && t.operator == "Exists") {
             Some(known) => *known = new,
             None => out.push(new),
         }

@@ -9,7 +9,7 @@ mod status;
 
 use crate::Context;
 use crate::claim::{adoption, claim, release};
-use crate::objects::{controlled_by, controller_reference, reference};
+use crate::objects::{annotate, controlled_by, controller_reference, reference};
 use crate::reconcile::{StatusWriter, ignore_missing, record_events, work_with};
 use crate::replicaset::is_complete;
 use crate::runtime::{
@@ -27,7 +27,7 @@ use skep_client::{
 };
 use skep_object::{LabelSelector, Meta, Object, Status};
 use skep_views::collections::{DEPLOYMENTS, REPLICA_SETS};
-use skep_views::{Pod, View};
+use skep_views::{FromTree, Pod, View};
 use std::sync::Arc;
 
 const API_VERSION: &str = "apps/v1";
@@ -145,8 +145,7 @@ impl Controller {
     /// Whether a pod of an old ReplicaSet still runs.
     fn old_pods_running(&self, key: &Key, deployment: &Deployment, sets: &[ReplicaSet]) -> bool {
         let (_, old) = split_sets(deployment, sets);
-        let mut pods =
-            old.iter().flat_map(|set| self.pods.controlled(&key.namespace, &set.metadata.meta.uid));
+        let mut pods = old.iter().flat_map(|set| self.pods.controlled(&key.namespace, &set.metadata.uid));
         pods.any(|pod| !Pod::of(&pod).is_finished())
     }
 
@@ -215,7 +214,7 @@ impl Controller {
         }
         tree["status"] = status;
         if let Some(revision) = revision {
-            tree["metadata"]["annotations"][REVISION] = revision.into();
+            annotate(&mut tree, REVISION, revision);
         }
         self.status.write(key, tree).await
     }
@@ -231,12 +230,12 @@ impl Controller {
         set: &Value,
     ) -> Result<(), Status> {
         let collection = REPLICA_SETS.within(&*key.namespace);
-        let name = set["metadata"]["name"].as_str().unwrap_or_default().to_owned();
+        let new = ReplicaSet::from_tree(set);
+        let (name, size) = (new.name(), new.replicas());
         let about = reference(API_VERSION, KIND, object);
         match self.client.create(&collection, set.clone(), &WriteOptions::default()).await {
             Ok(created) => {
                 self.writes.record(key, created.revision());
-                let size = set["spec"]["replicas"].as_i64().unwrap_or(0);
                 if size > 0 {
                     let message = format!("Scaled up replica set {name} from 0 to {size}");
                     self.events.normal(&about, "ScalingReplicaSet", message);
@@ -250,15 +249,15 @@ impl Controller {
                 if same {
                     return Ok(());
                 }
-                let mut counted = deployment.status.clone();
-                counted["collisionCount"] = (counted["collisionCount"].as_i64().unwrap_or(0) + 1).into();
+                let mut counted = deployment.status.tree.clone();
+                counted["collisionCount"] = (deployment.status.collision_count.unwrap_or(0) + 1).into();
                 self.write_status(key, object, counted, None).await?;
                 Err(status)
             }
             Err(status) => {
                 let message = format!("Failed to create new replica set \"{name}\": {status}");
                 self.events.warning(&about, "ReplicaSetCreateError", message);
-                let event = status::Event::Failed(&name, &status.message);
+                let event = status::Event::Failed(name, &status.message);
                 let all: Vec<&ReplicaSet> = sets.iter().collect();
                 let (failed, _) = status::status(deployment, None, &all, event, Timestamp::now());
                 self.write_status(key, object, failed, None).await?;

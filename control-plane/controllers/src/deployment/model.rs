@@ -1,9 +1,12 @@
 //! The fields that the Deployment controller reads of Deployments and ReplicaSets.
 
-use crate::objects::{ObjectMeta, scaled};
-use serde::Deserialize;
+use crate::objects::{ObjectMeta, WithTree};
+use crate::replicaset::plan::Spec;
+use crate::workload::{Strategy, StrategyType};
+use jiff::Timestamp;
 use serde_json::Value;
 use skep_object::well_known;
+use skep_views::{Text, views};
 use std::collections::BTreeMap;
 
 pub(super) const REVISION: &str = "deployment.kubernetes.io/revision";
@@ -19,72 +22,62 @@ pub(super) const HASH_LABEL: &str = "pod-template-hash";
 
 pub(super) type Annotations = BTreeMap<String, String>;
 
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct Deployment {
-    pub(super) metadata: ObjectMeta,
-    pub(super) spec: DeploymentSpec,
-    pub(super) status: Value,
-}
+views! {
+    pub(super) struct Deployment: View {
+        metadata: ObjectMeta = "metadata",
+        spec: DeploymentSpec = "spec",
+        status: WithTree<DeploymentStatus> = "status",
+    }
 
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct DeploymentSpec {
-    pub(super) replicas: Option<i64>,
-    pub(super) selector: Value,
-    pub(super) template: Value,
-    pub(super) strategy: Strategy,
-    pub(super) min_ready_seconds: i64,
-    pub(super) revision_history_limit: Option<i64>,
-    pub(super) paused: bool,
-    pub(super) progress_deadline_seconds: Option<i64>,
-}
+    pub(super) struct DeploymentSpec {
+        replicas: Option<i64> = "replicas",
+        selector: Value = "selector",
+        template: Value = "template",
+        strategy: Strategy = "strategy",
+        min_ready_seconds: u64 = "minReadySeconds",
+        revision_history_limit: Option<i64> = "revisionHistoryLimit",
+        paused: bool = "paused",
+        progress_deadline_seconds: Option<i64> = "progressDeadlineSeconds",
+    }
 
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct Strategy {
-    #[serde(rename = "type")]
-    pub(super) kind: String,
-    pub(super) rolling_update: Option<RollingUpdate>,
-}
+    pub(super) struct DeploymentStatus {
+        replicas: i64 = "replicas",
+        updated_replicas: i64 = "updatedReplicas",
+        ready_replicas: i64 = "readyReplicas",
+        available_replicas: i64 = "availableReplicas",
+        collision_count: Option<i64> = "collisionCount",
+        conditions: Box<[WithTree<Condition>]> = "conditions",
+    }
 
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct RollingUpdate {
-    pub(super) max_surge: Option<Value>,
-    pub(super) max_unavailable: Option<Value>,
-}
+    /// A condition of a Deployment or ReplicaSet.
+    pub(super) struct Condition {
+        kind: Text = "type",
+        status: Option<Text> = "status",
+        reason: Option<Text> = "reason",
+        message: Text = "message",
+        last_update_time: Option<Timestamp> = "lastUpdateTime",
+        last_transition_time: Option<Text> = "lastTransitionTime",
+    }
 
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct ReplicaSet {
-    pub(super) metadata: ObjectMeta,
-    pub(super) spec: ReplicaSetSpec,
-    pub(super) status: ReplicaSetStatus,
-}
+    pub(super) struct ReplicaSet: View {
+        metadata: ObjectMeta = "metadata",
+        spec: Spec = "spec",
+        status: ReplicaSetStatus = "status",
+    }
 
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct ReplicaSetSpec {
-    pub(super) replicas: Option<i64>,
-    pub(super) min_ready_seconds: i64,
-    pub(super) template: Value,
-}
-
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct ReplicaSetStatus {
-    pub(super) replicas: i64,
-    pub(super) ready_replicas: i64,
-    pub(super) available_replicas: i64,
-    pub(super) terminating_replicas: i64,
-    pub(super) observed_generation: i64,
-    pub(super) conditions: Vec<Value>,
+    pub(super) struct ReplicaSetStatus {
+        replicas: i64 = "replicas",
+        ready_replicas: i64 = "readyReplicas",
+        available_replicas: i64 = "availableReplicas",
+        terminating_replicas: i64 = "terminatingReplicas",
+        observed_generation: i64 = "observedGeneration",
+        conditions: Box<[Condition]> = "conditions",
+    }
 }
 
 impl ReplicaSet {
     pub(super) fn name(&self) -> &str {
-        &self.metadata.meta.name
+        &self.metadata.name
     }
 
     pub(super) fn replicas(&self) -> i64 {
@@ -116,7 +109,7 @@ impl Deployment {
     }
 
     pub(super) fn rolling(&self) -> bool {
-        self.spec.strategy.kind != "Recreate"
+        self.spec.strategy.kind != StrategyType::Recreate
     }
 
     /// `maxSurge` and `maxUnavailable` as numbers of pods (`ResolveFenceposts`).
@@ -125,8 +118,8 @@ impl Deployment {
             return (0, 0);
         }
         let update = self.spec.strategy.rolling_update.clone().unwrap_or_default();
-        let surge = scaled(update.max_surge.as_ref(), self.replicas(), true);
-        let unavailable = scaled(update.max_unavailable.as_ref(), self.replicas(), false);
+        let surge = update.max_surge.map_or(0, |most| most.scaled(self.replicas(), true));
+        let unavailable = update.max_unavailable.map_or(0, |most| most.scaled(self.replicas(), false));
         let unavailable = if surge == 0 && unavailable == 0 { 1 } else { unavailable };
         (surge, unavailable.min(self.replicas()))
     }

@@ -3,7 +3,7 @@
 use super::model::{
     Annotations, DESIRED, Deployment, HASH_LABEL, MAX, NOT_COPIED, REVISION, REVISION_HISTORY, ReplicaSet,
 };
-use crate::objects::controller_reference;
+use crate::objects::{controller_reference, set_label};
 use serde_json::{Value, json};
 
 /// Alphabet of generated names, without vowels and look-alike digits (`rand.SafeEncodeString`).
@@ -78,9 +78,9 @@ pub(super) fn new_set(deployment: &Deployment, revision: i64, replicas: i64, col
     let hash = hash(&spec.template, collisions);
     let meta = &deployment.metadata.meta;
     let mut template = spec.template.clone();
-    put_label(&mut template["metadata"], "labels", &hash);
+    set_label(&mut template, HASH_LABEL, &*hash);
     let mut selector = spec.selector.clone();
-    put_label(&mut selector, "matchLabels", &hash);
+    selector["matchLabels"][HASH_LABEL] = hash.as_str().into();
     json!({
         "apiVersion": "apps/v1", "kind": "ReplicaSet",
         "metadata": {
@@ -94,13 +94,6 @@ pub(super) fn new_set(deployment: &Deployment, revision: i64, replicas: i64, col
             "selector": selector, "template": template,
         },
     })
-}
-
-fn put_label(holder: &mut Value, key: &str, hash: &str) {
-    if holder.get(key).is_none_or(Value::is_null) {
-        holder[key] = json!({});
-    }
-    holder[key][HASH_LABEL] = hash.into();
 }
 
 /// The highest revision.

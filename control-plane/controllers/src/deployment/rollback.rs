@@ -19,7 +19,7 @@ pub(super) struct Rollback {
 /// The rollback that the annotation asks for, if any. A paused Deployment is rolled back once it is resumed.
 pub(super) fn rollback(deployment: &Deployment, sets: &[ReplicaSet]) -> Option<Rollback> {
     let wanted: i64 = deployment.metadata.annotation(ROLLBACK)?.parse().ok()?;
-    if deployment.spec.paused || deployment.metadata.meta.deleting() {
+    if deployment.spec.paused || deployment.metadata.deleting() {
         return None;
     }
     let mut annotations = deployment.metadata.annotations.clone().unwrap_or_default();
@@ -27,7 +27,7 @@ pub(super) fn rollback(deployment: &Deployment, sets: &[ReplicaSet]) -> Option<R
     let (new, old) = split_sets(deployment, sets);
     let last = max_revision(old.iter().copied());
     let revision = if wanted == 0 { last } else { wanted };
-    let name = &deployment.metadata.meta.name;
+    let name = &deployment.metadata.name;
     if let Some(set) = old.into_iter().find(|set| revision > 0 && set.revision() == revision) {
         // The annotations belong to the template, `kubernetes.io/change-cause` for example.
         annotations.retain(|key, _| NOT_COPIED.contains(&key.as_str()));

@@ -105,7 +105,7 @@ fn proportion(deployment: &Deployment, set: &ReplicaSet, to_add: i64, added: i64
         -size
     } else {
         let before = set.metadata.annotation(MAX).and_then(|m| m.parse::<i64>().ok()).filter(|m| *m != 0);
-        let before = before.or_else(|| deployment.status["replicas"].as_i64()).unwrap_or(0);
+        let before = before.unwrap_or(deployment.status.replicas);
         if before == 0 {
             0
         } else {

@@ -1,9 +1,11 @@
 //! The status and conditions of a Deployment. Pure: no clock or I/O.
 
-use super::model::{Deployment, ReplicaSet};
+use super::model::{Condition, Deployment, DeploymentStatus, ReplicaSet};
 use crate::objects;
+use crate::objects::WithTree;
 use jiff::Timestamp;
 use serde_json::{Value, json};
+use skep_views::FromTree;
 use std::time::Duration;
 
 /// The creation of the new ReplicaSet in this reconcile.
@@ -29,7 +31,7 @@ pub(super) fn status(
     let requested = sum(ReplicaSet::replicas);
     let old = &deployment.status;
     let mut status = json!({
-        "observedGeneration": deployment.metadata.meta.generation,
+        "observedGeneration": deployment.metadata.generation,
         "terminatingReplicas": sum(|s| s.status.terminating_replicas),
     });
     for (key, number) in [
@@ -43,10 +45,10 @@ pub(super) fn status(
             status[key] = number.into();
         }
     }
-    if let Some(count) = old.get("collisionCount") {
-        status["collisionCount"] = count.clone();
+    if let Some(count) = old.collision_count {
+        status["collisionCount"] = count.into();
     }
-    let mut conditions = Conditions { list: old["conditions"].as_array().cloned().unwrap_or_default(), now };
+    let mut conditions = Conditions { list: old.conditions.to_vec(), now };
     if available >= deployment.replicas() - deployment.surge_and_unavailable().1 {
         conditions.set(
             "Available",
@@ -58,18 +60,19 @@ pub(super) fn status(
         let message = "Deployment does not have minimum availability.";
         conditions.set("Available", "False", "MinimumReplicasUnavailable", message);
     }
-    let requeue_after = progress(deployment, new, &status, &mut conditions, event);
-    match all.iter().find_map(|s| s.status.conditions.iter().find(|c| c["type"] == "ReplicaFailure")) {
+    let requeue_after =
+        progress(deployment, new, &DeploymentStatus::from_tree(&status), &mut conditions, event);
+    match all.iter().find_map(|s| s.status.conditions.iter().find(|c| c.kind == "ReplicaFailure")) {
         Some(failure) => conditions.set(
             "ReplicaFailure",
-            failure["status"].as_str().unwrap_or("True"),
-            failure["reason"].as_str().unwrap_or_default(),
-            failure["message"].as_str().unwrap_or_default(),
+            failure.status.as_deref().unwrap_or("True"),
+            failure.reason.as_deref().unwrap_or_default(),
+            &failure.message,
         ),
         None => conditions.remove("ReplicaFailure"),
     }
     if !conditions.list.is_empty() {
-        status["conditions"] = conditions.list.into();
+        status["conditions"] = json!(conditions.list);
     }
     (status, requeue_after)
 }
@@ -78,7 +81,7 @@ pub(super) fn status(
 fn progress(
     deployment: &Deployment,
     new: Option<&ReplicaSet>,
-    status: &Value,
+    status: &DeploymentStatus,
     conditions: &mut Conditions,
     event: Event<'_>,
 ) -> Option<Duration> {
@@ -122,20 +125,17 @@ fn progress(
             &format!("Found new replica set \"{}\"", new.name()),
         );
     }
-    let number = |s: &Value, key: &str| s[key].as_i64().unwrap_or(0);
-    let (replicas, updated) = (number(status, "replicas"), number(status, "updatedReplicas"));
+    let (replicas, updated) = (status.replicas, status.updated_replicas);
     if replicas == updated && conditions.reason(PROGRESSING) == Some("NewReplicaSetAvailable") {
         return None;
     }
     let subject = match new {
         Some(new) => format!("ReplicaSet \"{}\"", new.name()),
-        None => format!("Deployment \"{}\"", deployment.metadata.meta.name),
+        None => format!("Deployment \"{}\"", deployment.metadata.name),
     };
     let want = deployment.replicas();
     let old = &deployment.status;
-    let behind = |s: &Value| number(s, "replicas") - number(s, "updatedReplicas");
-    let grew = |key: &str| number(status, key) > number(old, key);
-    if updated == want && replicas == want && number(status, "availableReplicas") == want {
+    if updated == want && replicas == want && status.available_replicas == want {
         conditions.set(
             PROGRESSING,
             "True",
@@ -144,10 +144,10 @@ fn progress(
         );
         return None;
     }
-    if grew("updatedReplicas")
-        || grew("readyReplicas")
-        || grew("availableReplicas")
-        || behind(status) < behind(old)
+    if updated > old.updated_replicas
+        || status.ready_replicas > old.ready_replicas
+        || status.available_replicas > old.available_replicas
+        || replicas - updated < old.replicas - old.updated_replicas
     {
         conditions.touch(PROGRESSING, "True", "ReplicaSetUpdated", &format!("{subject} is progressing."));
     }
@@ -166,30 +166,33 @@ fn progress(
 }
 
 struct Conditions {
-    list: Vec<Value>,
+    list: Vec<WithTree<Condition>>,
     now: Timestamp,
 }
 
 impl Conditions {
-    fn get(&self, kind: &str) -> Option<&Value> {
-        self.list.iter().find(|c| c["type"] == kind)
+    fn get(&self, kind: &str) -> Option<&WithTree<Condition>> {
+        self.list.iter().find(|c| c.kind == kind)
     }
 
     fn reason(&self, kind: &str) -> Option<&str> {
-        self.get(kind)?["reason"].as_str()
+        self.get(kind)?.reason.as_deref()
     }
 
     fn updated(&self, kind: &str) -> Option<Timestamp> {
-        self.get(kind)?["lastUpdateTime"].as_str()?.parse().ok()
+        self.get(kind)?.last_update_time
     }
 
     fn remove(&mut self, kind: &str) {
-        self.list.retain(|c| c["type"] != kind);
+        self.list.retain(|c| c.kind != kind);
     }
 
     /// Sets a condition unless its status and reason are unchanged.
     fn set(&mut self, kind: &str, status: &str, reason: &str, message: &str) {
-        if self.get(kind).is_some_and(|c| c["status"] == status && c["reason"] == reason) {
+        if self
+            .get(kind)
+            .is_some_and(|c| c.status.as_deref() == Some(status) && c.reason.as_deref() == Some(reason))
+        {
             return;
         }
         self.touch(kind, status, reason, message);
@@ -198,11 +201,14 @@ impl Conditions {
     /// Sets a condition and its update time; the transition time changes only with the status.
     fn touch(&mut self, kind: &str, status: &str, reason: &str, message: &str) {
         let now = objects::time(self.now);
-        let since = self.get(kind).filter(|c| c["status"] == status).map(|c| c["lastTransitionTime"].clone());
+        let since = self
+            .get(kind)
+            .filter(|c| c.status.as_deref() == Some(status))
+            .map(|c| json!(c.last_transition_time));
         self.remove(kind);
-        self.list.push(json!({
+        self.list.push(WithTree::from(json!({
             "type": kind, "status": status, "reason": reason, "message": message,
             "lastUpdateTime": now, "lastTransitionTime": since.unwrap_or_else(|| now.clone()),
-        }));
+        })));
     }
 }

@@ -11,6 +11,7 @@ pub(crate) use plan::{Revision, data};
 use serde_json::{Value, json};
 use skep_client::{Client, DeleteOptions, Informer, Patch, Target, WriteOptions, typed};
 use skep_object::{LabelSelector, Object, Status};
+use skep_views::FromTree;
 use skep_views::collections::CONTROLLER_REVISIONS;
 use std::sync::Arc;
 
@@ -117,17 +118,16 @@ impl History {
         let last = owner.collisions.saturating_add(MAX_COLLISIONS);
         loop {
             let body = new_revision(owner, number, *collisions);
-            let name = body["metadata"]["name"].as_str().unwrap_or_default().to_owned();
-            let wanted = body["data"].clone();
+            let wanted = Revision::from_tree(&body);
             match self.client.create(&within, body, &WriteOptions::default()).await {
                 Ok(created) => {
                     self.writes.record(key, created.revision());
                     return typed::decode(&created);
                 }
                 Err(status) if status.is_already_exists() && *collisions < last => {
-                    let found = self.client.get(&within.object(name)).await?;
+                    let found = self.client.get(&within.object(wanted.name())).await?;
                     let revision: Revision = typed::decode(&found)?;
-                    if controlled_by(found.meta(), &owner.object.meta().uid) && revision.data == wanted {
+                    if controlled_by(found.meta(), &owner.object.meta().uid) && revision.data == wanted.data {
                         return Ok(revision);
                     }
                     *collisions += 1;

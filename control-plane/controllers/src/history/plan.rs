@@ -3,30 +3,32 @@
 use super::Owner;
 use crate::deployment::template_hash;
 use crate::objects::{ObjectMeta, controller_reference};
-use serde::Deserialize;
-use serde_json::{Map, Value, json};
+use crate::workload::TemplateLabels;
+use serde_json::{Value, json};
+use skep_views::{FromTree, views};
+use std::collections::BTreeMap;
 
 /// Maximum length of the name's part before the hash.
 const PREFIX_MAX: usize = 223;
 
-/// A ControllerRevision.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(crate) struct Revision {
-    pub(crate) metadata: ObjectMeta,
-    /// The patch that restores its template.
-    pub(crate) data: Value,
-    /// Its number; the highest is the current one.
-    pub(crate) revision: i64,
+views! {
+    /// A ControllerRevision.
+    pub(crate) struct Revision: View {
+        metadata: ObjectMeta = "metadata",
+        /// The patch that restores its template.
+        data: Value = "data",
+        /// Its number; the highest is the current one.
+        revision: i64 = "revision",
+    }
 }
 
 impl Revision {
     pub(crate) fn name(&self) -> &str {
-        &self.metadata.meta.name
+        &self.metadata.name
     }
 
     pub(crate) fn label(&self, key: &str) -> Option<&str> {
-        self.metadata.meta.labels.get(key).map(|label| &**label)
+        self.metadata.labels.get(key).map(|label| &**label)
     }
 
     /// The template of the revision.
@@ -79,9 +81,8 @@ pub(super) fn latest(revisions: &[Revision], data: &Value) -> Latest {
 pub(super) fn new_revision(owner: &Owner<'_>, number: i64, collisions: i64) -> Value {
     let meta = owner.object.meta();
     let hash = template_hash(owner.template, collisions);
-    let labels = owner.template.pointer("/metadata/labels").and_then(Value::as_object);
-    let mut labels: Map<String, Value> = labels.cloned().unwrap_or_default();
-    labels.insert(owner.hash_label.into(), hash.as_str().into());
+    let TemplateLabels { labels } = TemplateLabels::from_tree(owner.template);
+    let labels: BTreeMap<&str, &str> = labels.iter().chain([(owner.hash_label, &*hash)]).collect();
     let mut end = meta.name.len().min(PREFIX_MAX);
     while !meta.name.is_char_boundary(end) {
         end -= 1;

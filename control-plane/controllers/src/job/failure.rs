@@ -1,7 +1,8 @@
 //! Pod failure policy, backoff and success policy of Jobs.
 
 use super::model::{
-    ExitCodes, INDEX_FAILURES, INDEX_IGNORED, Job, SuccessPolicy, annotation_count, ended_at, tracked,
+    ExitCodes, INDEX_FAILURES, INDEX_IGNORED, Job, RuleAction, SuccessPolicy, annotation_count, ended_at,
+    tracked,
 };
 use jiff::Timestamp;
 use skep_base::Backoff;
@@ -46,14 +47,14 @@ pub(super) fn failure_action(job: &Job, pod: &PodObject) -> FailureAction {
             let found = pod.status.conditions.iter().find(|c| known(&c.kind, c.status.as_str()));
             found.map(|c| format!("Pod {pod_name} has condition {}", c.kind))
         };
-        match (why, rule.action.as_str()) {
+        match (why, rule.action) {
             (None, _) => {}
-            (Some(_), "Ignore") => return FailureAction::Ignore,
-            (Some(_), "FailIndex") => return FailureAction::FailIndex,
-            (Some(why), "FailJob") => {
+            (Some(_), RuleAction::Ignore) => return FailureAction::Ignore,
+            (Some(_), RuleAction::FailIndex) => return FailureAction::FailIndex,
+            (Some(why), RuleAction::FailJob) => {
                 return FailureAction::FailJob(format!("{why} matching FailJob rule at index {at}"));
             }
-            (Some(_), _) => return FailureAction::Count,
+            (Some(_), RuleAction::Other) => return FailureAction::Count,
         }
     }
     FailureAction::Count

@@ -1,11 +1,10 @@
 //! The fields that the Job controller reads of Jobs and their pods.
 
+use crate::objects::ObjectMeta;
 use jiff::{SignedDuration, Timestamp};
-use serde::Deserialize;
 use serde_json::Value;
-use skep_object::Meta;
 use skep_views::pod::ContainerStatus;
-use skep_views::{Condition, ConditionStatus, PodObject, PodPhase};
+use skep_views::{Condition, ConditionStatus, PodObject, PodPhase, strings, views};
 
 /// Finalizer that keeps a pod until the Job's status has counted it.
 pub(super) const FINALIZER: &str = "batch.kubernetes.io/job-tracking";
@@ -15,92 +14,83 @@ pub(super) const INDEX: &str = "batch.kubernetes.io/job-completion-index";
 pub(super) const INDEX_FAILURES: &str = "batch.kubernetes.io/job-index-failure-count";
 pub(super) const INDEX_IGNORED: &str = "batch.kubernetes.io/job-index-ignored-failure-count";
 
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct Job {
-    pub(super) metadata: Meta,
-    pub(super) spec: Spec,
-    pub(super) status: JobStatus,
+strings! {
+    /// The action of a rule of the pod failure policy.
+    pub(super) enum RuleAction { Ignore, FailIndex, FailJob }
 }
 
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct Spec {
-    pub(super) parallelism: Option<i64>,
-    pub(super) completions: Option<i64>,
-    pub(super) completion_mode: String,
-    pub(super) backoff_limit: Option<i64>,
-    pub(super) backoff_limit_per_index: Option<i64>,
-    pub(super) max_failed_indexes: Option<i64>,
-    pub(super) active_deadline_seconds: Option<i64>,
-    pub(super) suspend: bool,
-    pub(super) pod_replacement_policy: String,
-    pub(super) pod_failure_policy: Option<FailurePolicy>,
-    pub(super) success_policy: Option<SuccessPolicy>,
-    pub(super) selector: Value,
-    pub(super) template: Value,
-}
+views! {
+    pub(super) struct Job: View {
+        metadata: ObjectMeta = "metadata",
+        spec: Spec = "spec",
+        status: JobStatus = "status",
+    }
 
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default)]
-pub(super) struct FailurePolicy {
-    pub(super) rules: Vec<FailureRule>,
-}
+    pub(super) struct Spec {
+        parallelism: Option<i64> = "parallelism",
+        completions: Option<i64> = "completions",
+        completion_mode: String = "completionMode",
+        backoff_limit: Option<i64> = "backoffLimit",
+        backoff_limit_per_index: Option<i64> = "backoffLimitPerIndex",
+        max_failed_indexes: Option<i64> = "maxFailedIndexes",
+        active_deadline_seconds: Option<i64> = "activeDeadlineSeconds",
+        suspend: bool = "suspend",
+        pod_replacement_policy: String = "podReplacementPolicy",
+        pod_failure_policy: Option<FailurePolicy> = "podFailurePolicy",
+        success_policy: Option<SuccessPolicy> = "successPolicy",
+        selector: Value = "selector",
+        template: Value = "template",
+    }
 
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct FailureRule {
-    pub(super) action: String,
-    pub(super) on_exit_codes: Option<ExitCodes>,
-    pub(super) on_pod_conditions: Vec<Pattern>,
-}
+    /// The pod template.
+    pub(super) struct Template {
+        restart_policy: String = "spec" / "restartPolicy",
+    }
 
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct ExitCodes {
-    pub(super) container_name: Option<String>,
-    pub(super) operator: String,
-    pub(super) values: Vec<i64>,
-}
+    pub(super) struct FailurePolicy {
+        rules: Box<[FailureRule]> = "rules",
+    }
 
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default)]
-pub(super) struct Pattern {
-    #[serde(rename = "type")]
-    pub(super) kind: String,
-    pub(super) status: String,
-}
+    pub(super) struct FailureRule {
+        action: RuleAction = "action",
+        on_exit_codes: Option<ExitCodes> = "onExitCodes",
+        on_pod_conditions: Box<[Pattern]> = "onPodConditions",
+    }
 
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default)]
-pub(super) struct SuccessPolicy {
-    pub(super) rules: Vec<SuccessRule>,
-}
+    pub(super) struct ExitCodes {
+        container_name: Option<String> = "containerName",
+        operator: String = "operator",
+        values: Box<[i64]> = "values",
+    }
 
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct SuccessRule {
-    pub(super) succeeded_indexes: Option<String>,
-    pub(super) succeeded_count: Option<i64>,
-}
+    pub(super) struct Pattern {
+        kind: String = "type",
+        status: String = "status",
+    }
 
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct JobStatus {
-    pub(super) start_time: Option<Timestamp>,
-    pub(super) succeeded: i64,
-    pub(super) failed: i64,
-    pub(super) completed_indexes: String,
-    pub(super) failed_indexes: Option<String>,
-    pub(super) uncounted_terminated_pods: Uncounted,
-    pub(super) conditions: Vec<Condition>,
-}
+    pub(super) struct SuccessPolicy {
+        rules: Box<[SuccessRule]> = "rules",
+    }
 
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default)]
-pub(super) struct Uncounted {
-    pub(super) succeeded: Vec<String>,
-    pub(super) failed: Vec<String>,
+    pub(super) struct SuccessRule {
+        succeeded_indexes: Option<String> = "succeededIndexes",
+        succeeded_count: Option<i64> = "succeededCount",
+    }
+
+    pub(super) struct JobStatus {
+        start_time: Option<Timestamp> = "startTime",
+        succeeded: i64 = "succeeded",
+        failed: i64 = "failed",
+        completed_indexes: String = "completedIndexes",
+        failed_indexes: Option<String> = "failedIndexes",
+        uncounted_terminated_pods: Uncounted = "uncountedTerminatedPods",
+        conditions: Box<[Condition]> = "conditions",
+    }
+
+    pub(super) struct Uncounted {
+        succeeded: Box<[String]> = "succeeded",
+        failed: Box<[String]> = "failed",
+    }
 }
 
 impl Job {

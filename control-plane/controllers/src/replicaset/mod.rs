@@ -11,13 +11,13 @@ use crate::selectors::Selectors;
 use jiff::Timestamp;
 pub(crate) use plan::pod_from;
 use plan::{BURST, Input, Plan, Spec, plan};
-use serde::Deserialize;
 use serde_json::{Value, json};
 use skep_client::{Change, Collection, Informer};
 use skep_object::disruption::DISRUPTION_TARGET;
 use skep_object::{LabelSelector, Meta, Object, Status};
 use skep_views::collections::{REPLICA_SETS, REPLICATION_CONTROLLERS};
-use skep_views::{ConditionStatus, Pod, PodObject, View, Workload};
+use skep_views::decode::Mode;
+use skep_views::{ConditionStatus, Pod, PodObject, View, Workload, views};
 use std::sync::Arc;
 
 /// The differences between the two kinds.
@@ -48,6 +48,14 @@ static REPLICATION_CONTROLLER: Kind = Kind {
     selector: |labels| LabelSelector::from_structure(Some(&json!({"matchLabels": labels}))),
     reports_terminating: false,
 };
+
+views! {
+    /// The numbers of a set's pods.
+    struct Counts: View {
+        wanted: i64 = "spec" / "replicas",
+        ready: i64 = "status" / "readyReplicas",
+    }
+}
 
 struct Controller {
     kind: &'static Kind,
@@ -120,19 +128,7 @@ fn depleted_set(change: &Change, kind: &str, sets: &Informer) -> Option<Key> {
 
 /// Whether the status of a set says that exactly the wanted number of pods is ready.
 pub(crate) fn is_complete(set: &Object) -> bool {
-    #[derive(Default, Deserialize)]
-    #[serde(default, rename_all = "camelCase")]
-    struct Counts {
-        replicas: i64,
-        ready_replicas: i64,
-    }
-    #[derive(Default, Deserialize)]
-    #[serde(default)]
-    struct Set {
-        spec: Counts,
-        status: Counts,
-    }
-    set.read::<Set>().is_ok_and(|set| set.spec.replicas == set.status.ready_replicas)
+    set.read::<Counts>().is_ok_and(|counts| counts.wanted == counts.ready)
 }
 
 impl Controller {
@@ -142,7 +138,7 @@ impl Controller {
         }
         let Some(object) = self.sets.get(&key.namespace, &key.name) else { return Ok(None) };
         let tree = object.value();
-        let spec: Spec = serde_json::from_value(tree["spec"].clone()).map_err(Status::internal)?;
+        let spec: Spec = Mode::Strict.decode(&tree["spec"]).map_err(Status::internal)?;
         let Some(selector) = (self.kind.selector)(&spec.selector) else { return Ok(None) };
         let meta = object.meta();
         let owner = controller_reference(self.kind.api_version, self.kind.name, &meta.name, &meta.uid);

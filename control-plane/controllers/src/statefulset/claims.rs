@@ -48,7 +48,7 @@ impl ClaimOwner<'_> {
     }
 
     fn set_uid(&self) -> &str {
-        &self.set.metadata.meta.uid
+        &self.set.metadata.uid
     }
 
     /// Whether the claim is owned by an earlier pod with the same name and will be deleted with it; no new pod may use it then.

@@ -21,8 +21,8 @@ use serde_json::{Value, json};
 use skep_client::{Change, DeleteOptions, Indexer, Informer, Reference, WriteOptions, typed};
 use skep_object::meta::OwnerReference;
 use skep_object::{LabelSelector, Meta, Object, Status};
-use skep_views::PodObject;
 use skep_views::collections::{PERSISTENT_VOLUME_CLAIMS, PODS, STATEFUL_SETS};
+use skep_views::{FromTree, Header, PodObject};
 use std::collections::HashMap;
 use std::sync::Arc;
 
@@ -149,7 +149,7 @@ impl Controller {
 
     /// The claims of all ordinals by name. Only the name says that a claim belongs to the set.
     fn known_claims(&self, set: &Set) -> HashMap<String, Claim> {
-        let namespace = &set.metadata.meta.namespace;
+        let namespace = &set.metadata.namespace;
         set.claim_names(0)
             .flat_map(|(name, _)| {
                 self.claims.indexed(namespace, &CLAIMS_BY_PREFIX, ("", without_ordinal(&name)))
@@ -191,7 +191,7 @@ impl Controller {
             Action::Claim { pod, body } => {
                 let within = PERSISTENT_VOLUME_CLAIMS.within(&*key.namespace);
                 let created = client.create(&within, body.clone(), &options).await;
-                let name = body["metadata"]["name"].as_str().unwrap_or_default();
+                let name = Header::from_tree(body).metadata.name;
                 let what = format!("Claim {name} Pod {pod}");
                 match created {
                     Ok(claim) => {

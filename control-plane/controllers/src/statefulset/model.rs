@@ -1,10 +1,11 @@
 //! The fields that the StatefulSet controller reads, and the pods and claims that it creates.
 
-use crate::objects::{ObjectMeta, controller_reference, scaled};
+use crate::objects::{ObjectMeta, WithTree, controller_reference, set_label};
 use crate::replicaset::pod_from;
-use serde::Deserialize;
-use serde_json::{Map, Value, json};
-use skep_views::PodObject;
+use crate::workload::{Selector, Strategy, StrategyType};
+use serde_json::{Value, json};
+use skep_views::{FromTree, Header, PodObject, views};
+use std::collections::BTreeMap;
 
 pub(super) const API_VERSION: &str = "apps/v1";
 pub(super) const KIND: &str = "StatefulSet";
@@ -14,71 +15,47 @@ pub(super) const INDEX_LABEL: &str = "apps.kubernetes.io/pod-index";
 /// Label with the revision that a pod was created from.
 pub(super) const REVISION_LABEL: &str = "controller-revision-hash";
 
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct Set {
-    pub(super) metadata: ObjectMeta,
-    pub(super) spec: Spec,
-    pub(super) status: SetStatus,
-}
+/// An entry of `volumeClaimTemplates`.
+type ClaimTemplate = WithTree<Header>;
 
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct Spec {
-    pub(super) replicas: Option<i64>,
-    pub(super) selector: Value,
-    pub(super) template: Value,
-    pub(super) service_name: String,
-    pub(super) volume_claim_templates: Vec<Value>,
-    pub(super) pod_management_policy: String,
-    pub(super) update_strategy: Strategy,
-    pub(super) min_ready_seconds: u64,
-    pub(super) revision_history_limit: Option<i64>,
-    pub(super) ordinals: Option<Ordinals>,
-    pub(super) persistent_volume_claim_retention_policy: Option<Retention>,
-}
+views! {
+    pub(super) struct Set: View {
+        metadata: ObjectMeta = "metadata",
+        spec: Spec = "spec",
+        status: SetStatus = "status",
+    }
 
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct Strategy {
-    #[serde(rename = "type")]
-    pub(super) kind: String,
-    pub(super) rolling_update: Option<RollingUpdate>,
-}
+    pub(super) struct Spec {
+        replicas: Option<i64> = "replicas",
+        selector: Value = "selector",
+        template: Value = "template",
+        service_name: String = "serviceName",
+        volume_claim_templates: Box<[ClaimTemplate]> = "volumeClaimTemplates",
+        pod_management_policy: String = "podManagementPolicy",
+        update_strategy: Strategy = "updateStrategy",
+        min_ready_seconds: u64 = "minReadySeconds",
+        revision_history_limit: Option<i64> = "revisionHistoryLimit",
+        first_ordinal: i64 = "ordinals" / "start",
+        retention: Retention = "persistentVolumeClaimRetentionPolicy",
+    }
 
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct RollingUpdate {
-    pub(super) partition: Option<i64>,
-    pub(super) max_unavailable: Option<Value>,
-}
+    /// `persistentVolumeClaimRetentionPolicy` (KEP-1847).
+    pub(super) struct Retention {
+        when_deleted: String = "whenDeleted",
+        when_scaled: String = "whenScaled",
+    }
 
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default)]
-pub(super) struct Ordinals {
-    pub(super) start: i64,
-}
-
-/// `persistentVolumeClaimRetentionPolicy` (KEP-1847).
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct Retention {
-    pub(super) when_deleted: String,
-    pub(super) when_scaled: String,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct SetStatus {
-    pub(super) observed_generation: i64,
-    pub(super) replicas: i64,
-    pub(super) ready_replicas: i64,
-    pub(super) available_replicas: i64,
-    pub(super) current_replicas: i64,
-    pub(super) updated_replicas: i64,
-    pub(super) current_revision: String,
-    pub(super) update_revision: String,
-    pub(super) collision_count: i64,
+    pub(super) struct SetStatus {
+        observed_generation: i64 = "observedGeneration",
+        replicas: i64 = "replicas",
+        ready_replicas: i64 = "readyReplicas",
+        available_replicas: i64 = "availableReplicas",
+        current_replicas: i64 = "currentReplicas",
+        updated_replicas: i64 = "updatedReplicas",
+        current_revision: String = "currentRevision",
+        update_revision: String = "updateRevision",
+        collision_count: i64 = "collisionCount",
+    }
 }
 
 impl SetStatus {
@@ -104,7 +81,7 @@ impl SetStatus {
 
 impl Set {
     pub(super) fn name(&self) -> &str {
-        &self.metadata.meta.name
+        &self.metadata.name
     }
 
     pub(super) fn replicas(&self) -> i64 {
@@ -113,7 +90,7 @@ impl Set {
 
     /// The first ordinal.
     pub(super) fn start(&self) -> i64 {
-        self.spec.ordinals.as_ref().map_or(0, |o| o.start)
+        self.spec.first_ordinal
     }
 
     pub(super) fn in_range(&self, ordinal: i64) -> bool {
@@ -126,26 +103,24 @@ impl Set {
     }
 
     pub(super) fn on_delete(&self) -> bool {
-        self.spec.update_strategy.kind == "OnDelete"
+        self.spec.update_strategy.kind == StrategyType::OnDelete
     }
 
     /// Pods with a lower ordinal keep the current revision.
     pub(super) fn partition(&self) -> i64 {
-        self.spec.update_strategy.rolling_update.as_ref().and_then(|r| r.partition).unwrap_or(0)
+        self.spec.update_strategy.rolling_update.as_ref().map_or(0, |r| r.partition)
     }
 
     /// Number of pods that may be unavailable during an update, if specified.
     pub(super) fn max_unavailable(&self) -> Option<i64> {
         let rolling = self.spec.update_strategy.rolling_update.as_ref()?;
-        let value = rolling.max_unavailable.as_ref()?;
-        Some(scaled(Some(value), self.replicas(), false).max(1))
+        Some(rolling.max_unavailable?.scaled(self.replicas(), false).max(1))
     }
 
     /// Whether claims are deleted with the set, and whether they are deleted when their pod is scaled down.
     pub(super) fn retention(&self) -> (bool, bool) {
-        let policy = self.spec.persistent_volume_claim_retention_policy.as_ref();
-        let deletes = |what: fn(&Retention) -> &String| policy.is_some_and(|p| what(p) == "Delete");
-        (deletes(|p| &p.when_deleted), deletes(|p| &p.when_scaled))
+        let policy = &self.spec.retention;
+        (policy.when_deleted == "Delete", policy.when_scaled == "Delete")
     }
 
     pub(super) fn pod_name(&self, ordinal: i64) -> String {
@@ -153,36 +128,32 @@ impl Set {
     }
 
     /// The names of a pod's claims, with their templates.
-    pub(super) fn claim_names(&self, ordinal: i64) -> impl Iterator<Item = (String, &Value)> {
-        let name = move |template: &Value| {
-            let own = template.pointer("/metadata/name").and_then(Value::as_str).unwrap_or_default();
-            format!("{own}-{}-{ordinal}", self.name())
-        };
+    pub(super) fn claim_names(&self, ordinal: i64) -> impl Iterator<Item = (String, &ClaimTemplate)> {
+        let name =
+            move |template: &ClaimTemplate| format!("{}-{}-{ordinal}", template.metadata.name, self.name());
         self.spec.volume_claim_templates.iter().map(move |template| (name(template), template))
     }
 
     /// The claim for a template, with the labels of the selector.
-    pub(super) fn claim(&self, name: &str, template: &Value, owners: Vec<Value>) -> Value {
-        let mut metadata = template.get("metadata").cloned().unwrap_or_else(|| json!({}));
-        let mut labels: Map<String, Value> =
-            metadata.get("labels").and_then(Value::as_object).cloned().unwrap_or_default();
-        let wanted = self.spec.selector.get("matchLabels").and_then(Value::as_object);
-        labels.extend(wanted.cloned().unwrap_or_default());
+    pub(super) fn claim(&self, name: &str, template: &ClaimTemplate, owners: Vec<Value>) -> Value {
+        let wanted = Selector::from_tree(&self.spec.selector).match_labels;
+        let labels: BTreeMap<&str, &str> = template.metadata.labels.iter().chain(wanted.iter()).collect();
+        let mut metadata = template.tree["metadata"].clone();
         metadata["name"] = name.into();
-        metadata["namespace"] = (*self.metadata.meta.namespace).into();
-        metadata["labels"] = labels.into();
+        metadata["namespace"] = (*self.metadata.namespace).into();
+        metadata["labels"] = json!(labels);
         if !owners.is_empty() {
             metadata["ownerReferences"] = owners.into();
         }
         json!({
             "apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata,
-            "spec": template.get("spec").cloned().unwrap_or_default(),
+            "spec": template.tree["spec"],
         })
     }
 
     /// The owner reference to the set.
     pub(super) fn owner(&self) -> Value {
-        controller_reference(API_VERSION, KIND, self.name(), &self.metadata.meta.uid)
+        controller_reference(API_VERSION, KIND, self.name(), &self.metadata.uid)
     }
 
     /// The labels with a pod's identity.
@@ -198,34 +169,28 @@ impl Set {
             metadata.remove("generateName");
             metadata.insert("name".into(), name.as_str().into());
         }
-        if !pod["metadata"]["labels"].is_object() {
-            pod["metadata"]["labels"] = json!({});
-        }
-        if let (Some(labels), Value::Object(own)) =
-            (pod["metadata"]["labels"].as_object_mut(), self.identity(ordinal))
-        {
-            labels.extend(own);
-            labels.insert(REVISION_LABEL.into(), revision.into());
-        }
-        pod["spec"]["hostname"] = name.into();
-        pod["spec"]["subdomain"] = self.spec.service_name.as_str().into();
-        self.mount(&mut pod["spec"], ordinal);
+        set_label(&mut pod, NAME_LABEL, &*name);
+        set_label(&mut pod, INDEX_LABEL, ordinal.to_string());
+        set_label(&mut pod, REVISION_LABEL, revision);
+        let spec = &mut pod["spec"];
+        spec["hostname"] = name.into();
+        spec["subdomain"] = self.spec.service_name.as_str().into();
+        self.mount(spec, ordinal);
         pod
     }
 
     /// Adds a pod's claims to its volumes, replacing those with the same name.
     fn mount(&self, spec: &mut Value, ordinal: i64) {
-        let own = |template: &Value| template.pointer("/metadata/name").cloned().unwrap_or_default();
-        let mut volumes: Vec<Value> = self
-            .claim_names(ordinal)
-            .map(|(claim, template)| json!({"name": own(template), "persistentVolumeClaim": {"claimName": claim}}))
-            .collect();
+        let volume = |(claim, template): (String, &ClaimTemplate)| json!({"name": template.metadata.name, "persistentVolumeClaim": {"claimName": claim}});
+        let mut volumes: Vec<Value> = self.claim_names(ordinal).map(volume).collect();
         if volumes.is_empty() {
             return;
         }
-        let names: Vec<Value> = self.spec.volume_claim_templates.iter().map(own).collect();
+        let is_claim = |volume: &Value| {
+            self.spec.volume_claim_templates.iter().any(|template| volume["name"] == *template.metadata.name)
+        };
         let others = spec.get("volumes").and_then(Value::as_array).cloned().unwrap_or_default();
-        volumes.extend(others.into_iter().filter(|v| !names.contains(&v["name"])));
+        volumes.extend(others.into_iter().filter(|v| !is_claim(v)));
         spec["volumes"] = volumes.into();
     }
 }

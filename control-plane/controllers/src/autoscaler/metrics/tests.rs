@@ -1,10 +1,13 @@
 use super::*;
-use crate::testing::Api;
+use crate::testing::{Api, view};
+use serde_json::Value;
 use serde_json::json;
 use skep_object::Reason;
 
-fn item(name: &str, containers: Value) -> Value {
-    json!({"metadata": {"name": name}, "timestamp": "2026-05-01T12:00:00Z", "window": "30s", "containers": containers})
+fn item(name: &str, containers: Value) -> PodMetrics {
+    view(
+        &json!({"metadata": {"name": name}, "timestamp": "2026-05-01T12:00:00Z", "window": "30s", "containers": containers}),
+    )
 }
 
 #[test]
@@ -25,7 +28,8 @@ fn pod_usage_is_the_sum_of_its_containers() {
 #[test]
 fn custom_metrics_are_parsed() {
     let items =
-        [json!({"describedObject": {"kind": "Pod", "name": "a"}, "value": "12500m", "windowSeconds": 10})];
+        [json!({"describedObject": {"kind": "Pod", "name": "a"}, "value": "12500m", "windowSeconds": 10})]
+            .map(|item| view(&item));
     let samples = described_samples(&items);
     assert_eq!((samples["a"].value, samples["a"].window.as_secs()), (12_500, 10));
     assert_eq!(values(&items), [12_500]);
@@ -41,7 +45,7 @@ fn the_error_names_a_missing_metrics_api() {
 }
 
 fn source(metric: Value) -> Source {
-    Source { metric, ..Source::default() }
+    Source { metric: metric.into(), ..Source::default() }
 }
 
 fn metrics(client: &dyn Client) -> Metrics<'_> {
@@ -53,7 +57,8 @@ fn metrics_are_selected_by_their_labels() {
     let api = Api::start();
     let request = |selector: Value, described: Option<Value>| {
         let metric = source(json!({"name": "hits", "selector": selector}));
-        let (collection, options) = metrics(&*api).custom_request(&metric, described.as_ref()).unwrap();
+        let (collection, options) =
+            metrics(&*api).custom_request(&metric, described.as_ref().map(view).as_ref()).unwrap();
         let path = collection.path();
         let path = path.strip_prefix("/apis/custom.metrics.k8s.io/v1beta2/namespaces/d/").unwrap();
         [path.to_owned(), options.label_selector, options.metric_label_selector].join(" ")
@@ -74,7 +79,7 @@ fn metrics_are_selected_by_their_labels() {
 async fn an_object_has_exactly_one_value() {
     let api = Api::start();
     let metric = source(json!({"name": "hits"}));
-    let described = json!({"apiVersion": "v1", "kind": "Service", "name": "s"});
+    let described = view(&json!({"apiVersion": "v1", "kind": "Service", "name": "s"}));
     let read = || async { metrics(&*api).custom(&metric, Some(&described)).await };
     let failed = |number: usize| {
         format!(

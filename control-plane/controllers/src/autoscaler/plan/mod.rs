@@ -6,11 +6,13 @@ use super::calculate::{
 use super::limits::History;
 use super::model::{Metric, Reading, Scale, Source, Spec, milli};
 use super::status::StatusUpdate;
+use crate::workload::Selector;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use skep_object::Quantity;
 use skep_object::quantity::QuantityFormat;
-use skep_views::PodObject;
+use skep_views::pod::FieldRequirement;
+use skep_views::{FromTree, PodObject};
 
 /// Default tolerance (`horizontal-pod-autoscaler-tolerance`).
 const TOLERANCE: f64 = 0.1;
@@ -28,7 +30,7 @@ pub(super) enum BoundsCheck {
 
 /// Compares the current replica count with the bounds. `scaled_to_zero` says whether the autoscaler's last change was to zero.
 pub(super) fn check_bounds(spec: &Spec, scale: &Scale, scaled_to_zero: bool) -> BoundsCheck {
-    let (current, least) = (scale.spec.replicas, spec.min_replicas.unwrap_or(1));
+    let (current, least) = (scale.replicas, spec.min_replicas.unwrap_or(1));
     if current == 0 && !scaled_to_zero {
         BoundsCheck::Disabled
     } else if current > spec.max_replicas {
@@ -80,7 +82,7 @@ struct InvalidMetric {
 /// Computes the replica count from the metrics.
 pub(super) fn decide(input: Input<'_>, history: &mut History, status: &mut StatusUpdate) -> Decision {
     let spec = input.spec;
-    let current = input.scale.spec.replicas;
+    let current = input.scale.replicas;
     let state = ScaleState {
         spec_replicas: current,
         status_replicas: input.scale.status.replicas,
@@ -219,7 +221,7 @@ fn pods(
     reading: Result<Reading, String>,
     state: ScaleState<'_>,
 ) -> Result<Proposal, InvalidMetric> {
-    let name = source.metric_name();
+    let name = &source.metric.name;
     let target = milli(source.target.average_value.as_deref().unwrap_or_default());
     let answer = reading
         .map_err(|error| format!("unable to get metric {name}: {error}"))
@@ -237,22 +239,22 @@ fn object(
     reading: Result<Reading, String>,
     state: ScaleState<'_>,
 ) -> Result<Proposal, InvalidMetric> {
-    let name = source.metric_name();
-    let described = |key: &str| source.described_object[key].as_str().unwrap_or_default();
+    let name = &source.metric.name;
+    let described = &source.described_object;
     let invalid = |message: String, error: String| InvalidMetric {
         reason: "FailedGetObjectMetric",
         error: format!("failed to get object metric value: {error}"),
         message,
     };
     let usage = reading.map(|reading| sum(&reading)).map_err(|error| {
-        let at = format!("{} {namespace}/{}", described("kind"), described("name"));
+        let at = format!("{} {namespace}/{}", described.kind, described.name);
         format!("unable to get metric {name}: {error} on {at}")
     });
     if let Some(target) = &source.target.value {
         let answer = usage
             .and_then(|usage| by_value(state, milli(target), usage))
             .map_err(|error| invalid(error.clone(), error))?;
-        let label = format!("{} metric {name}", described("kind"));
+        let label = format!("{} metric {name}", described.kind);
         return Ok(value_proposal("Object", "object", source, answer, "value", label));
     }
     if let Some(target) = &source.target.average_value {
@@ -260,7 +262,7 @@ fn object(
             invalid(error.clone(), format!("failed to get {name} object metric: {error}"))
         })?;
         let answer = by_value_per_pod(state, milli(target), usage);
-        let label = format!("external metric {name}({})", selector(&source.metric["selector"]));
+        let label = format!("external metric {name}({})", selector(&source.metric.selector));
         return Ok(value_proposal("Object", "object", source, answer, "averageValue", label));
     }
     let error = "invalid object metric source: neither a value target nor an average value target was set";
@@ -273,8 +275,8 @@ fn external(
     reading: Result<Reading, String>,
     state: ScaleState<'_>,
 ) -> Result<Proposal, InvalidMetric> {
-    let name = source.metric_name();
-    let selector = selector(&source.metric["selector"]);
+    let name = &source.metric.name;
+    let selector = selector(&source.metric.selector);
     let invalid = |message: String, error: String| InvalidMetric {
         reason: "FailedGetExternalMetric",
         error: format!("failed to get {name} external metric value: {error}"),
@@ -311,8 +313,8 @@ fn value_proposal(
 ) -> Proposal {
     let mut status =
         json!({"metric": source.metric, "current": {form: Quantity::from_milli(answer.usage).to_string()}});
-    if !source.described_object.is_null() {
-        status["describedObject"] = source.described_object.clone();
+    if !source.described_object.tree.is_null() {
+        status["describedObject"] = source.described_object.tree.clone();
     }
     Proposal { replicas: answer.replicas, name, status: json!({"type": kind, key: status}) }
 }
@@ -329,19 +331,13 @@ fn quantity(resource: &str, milli: i64) -> String {
 
 /// A selector as upstream's messages print it.
 fn selector(value: &Value) -> String {
-    let Some(value) = value.as_object() else { return "nil".into() };
-    let text = |v: &Value| v.as_str().unwrap_or_default().to_owned();
-    let labels = value.get("matchLabels").and_then(Value::as_object).into_iter().flatten();
-    let labels: String = labels.map(|(key, value)| format!("{key}: {},", text(value))).collect();
-    let rows = value.get("matchExpressions").and_then(Value::as_array).into_iter().flatten();
-    let rows: String = rows
-        .map(|row| {
-            let values =
-                row["values"].as_array().into_iter().flatten().map(text).collect::<Vec<_>>().join(" ");
-            let (key, operator) = (text(&row["key"]), text(&row["operator"]));
-            format!("LabelSelectorRequirement{{Key:{key},Operator:{operator},Values:[{values}],}},")
-        })
-        .collect();
+    let Some(selector) = Option::<Selector>::from_tree(value) else { return "nil".into() };
+    let labels: String =
+        selector.match_labels.iter().map(|(key, value)| format!("{key}: {value},")).collect();
+    let row = |FieldRequirement { key, operator, values }: &FieldRequirement| {
+        format!("LabelSelectorRequirement{{Key:{key},Operator:{operator},Values:[{}],}},", values.join(" "))
+    };
+    let rows: String = selector.match_expressions.iter().map(row).collect();
     format!(
         "&LabelSelector{{MatchLabels:map[string]string{{{labels}}},MatchExpressions:[]LabelSelectorRequirement{{{rows}}},}}"
     )

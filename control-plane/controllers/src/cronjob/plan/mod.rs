@@ -1,10 +1,9 @@
 //! The plan for one CronJob: a pure function of it, its Jobs and the current time.
 
 use super::missed::{missed, until_next};
-use super::model::{CronJob, CronStatus, InvalidSchedule, finished_condition};
+use super::model::{Concurrency, CronJob, CronStatus, InvalidSchedule, finished_condition};
 use jiff::Timestamp;
 use serde_json::Value;
-use skep_object::json::text;
 use skep_views::JobObject;
 use std::collections::HashSet;
 use std::time::Duration;
@@ -57,7 +56,7 @@ pub(super) fn plan(input: &Input<'_>) -> Plan {
         }
     }
     update_status(input, &mut plan);
-    if input.cron.metadata.meta.deleting() {
+    if input.cron.metadata.deleting() {
         return plan;
     }
     match start(input, &mut plan) {
@@ -75,11 +74,11 @@ pub(super) fn plan(input: &Input<'_>) -> Plan {
 }
 
 /// Plans the deletion of the oldest finished Jobs above the limit.
-fn delete_finished(input: &Input<'_>, end: &str, limit: usize, plan: &mut Plan) {
+fn delete_finished(input: &Input<'_>, end: &str, limit: u32, plan: &mut Plan) {
     let mut ended: Vec<&JobObject> =
         input.jobs.iter().filter(|job| finished_condition(job) == Some(end)).collect();
     ended.sort_by_key(|job| (job.status.start_time.unwrap_or(Timestamp::MAX), job.meta().name.to_string()));
-    let surplus = ended.len().saturating_sub(limit);
+    let surplus = ended.len().saturating_sub(limit as usize);
     let old = ended.into_iter().take(surplus).filter(|job| !job.meta().deleting());
     plan.delete_finished.extend(old.map(|job| (job.meta().name.to_string(), job.meta().uid.to_string())));
 }
@@ -108,17 +107,12 @@ fn update_status(input: &Input<'_>, plan: &mut Plan) {
             }
         }
     }
-    let missing: Vec<Value> =
-        plan.status.active.iter().filter(|job| is_missing(input, job)).cloned().collect();
-    for job in missing {
-        let message = format!("Active job went missing: {}", text(&job, "/name"));
+    let active = plan.status.active.clone();
+    for job in active.iter().filter(|job| input.missing.contains(&*job.uid)) {
+        let message = format!("Active job went missing: {}", job.name);
         plan.events.push((false, "MissingJob", message));
-        plan.status.forget(text(&job, "/uid"));
+        plan.status.forget(&job.uid);
     }
-}
-
-fn is_missing(input: &Input<'_>, job: &Value) -> bool {
-    input.missing.contains(text(job, "/uid"))
 }
 
 /// Plans the start of a Job if one is due and allowed.
@@ -154,19 +148,18 @@ fn start(input: &Input<'_>, plan: &mut Plan) -> Result<(), InvalidSchedule> {
         return Ok(());
     }
     let name = cron.job_name(due);
-    let known = plan.status.active.iter().any(|job| text(job, "/name") == name);
+    let known = plan.status.active.iter().any(|job| job.name == *name);
     if known || plan.status.last_schedule_time == Some(due) {
         return Ok(());
     }
-    if spec.concurrency_policy == "Forbid" && !plan.status.active.is_empty() {
+    if spec.concurrency_policy == Concurrency::Forbid && !plan.status.active.is_empty() {
         let message = "Not starting job because prior execution is running and concurrency policy is Forbid";
         plan.events.push((false, "JobAlreadyActive", message.into()));
         return Ok(());
     }
-    if spec.concurrency_policy == "Replace" {
+    if spec.concurrency_policy == Concurrency::Replace {
         let running = plan.status.active.iter();
-        plan.replace =
-            running.map(|job| (text(job, "/name").to_owned(), text(job, "/uid").to_owned())).collect();
+        plan.replace = running.map(|job| (job.name.to_string(), job.uid.to_string())).collect();
     }
     // The next run is computed as if the start of this one were recorded in the status already.
     let after = CronJob {

@@ -136,7 +136,7 @@ fn finished_jobs_are_recorded_and_old_ones_deleted() {
     let jobs = [job(1, "Complete"), job(2, ""), job(3, "Complete"), job(4, "Failed"), job(5, "")];
     let missing = HashSet::from(["j9".to_owned()]);
     let plan = plan(&Input { cron: &cron, jobs: &jobs, missing: &missing, now: MIDDAY.parse().unwrap() });
-    assert_eq!(plan.status.active, [running(2)]);
+    assert_eq!(json!(plan.status.active), json!([running(2)]));
     assert_eq!(plan.status.last_successful_time.unwrap().to_string(), "2026-01-05T11:13:00Z");
     assert_eq!(plan.delete_finished, [("tick-1".to_owned(), "j1".to_owned())]);
     assert_eq!(reasons(&plan), ["SawCompletedJob", "UnexpectedJob", "MissingJob"]);

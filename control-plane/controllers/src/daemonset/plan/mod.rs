@@ -199,7 +199,7 @@ fn node_status(input: &Input<'_>, fit: Fit, pods: Option<&Vec<&PodObject>>) -> S
 
 fn status(input: &Input<'_>, total: SetStatus) -> SetStatus {
     SetStatus {
-        observed_generation: input.set.metadata.meta.generation,
+        observed_generation: input.set.metadata.generation,
         collision_count: input.collisions,
         ..total
     }

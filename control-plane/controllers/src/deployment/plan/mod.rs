@@ -6,6 +6,7 @@ use super::rollout::{Scale, is_scaling, new_set_size, rescale, roll};
 use super::status::{Event, status};
 use jiff::Timestamp;
 use serde_json::Value;
+use skep_views::{FromTree, Header};
 use std::time::Duration;
 
 /// The actions to take, in this order.
@@ -14,7 +15,7 @@ pub(super) struct Plan {
     /// The ReplicaSet to create for the current template.
     pub(super) create: Option<Value>,
     /// Changed annotations and `minReadySeconds` of the new ReplicaSet.
-    pub(super) annotate: Option<(String, Annotations, i64)>,
+    pub(super) annotate: Option<(String, Annotations, u64)>,
     /// ReplicaSets to scale.
     pub(super) scale: Vec<Scale>,
     /// The `desired-replicas` and `max-replicas` annotations of scaled ReplicaSets.
@@ -59,7 +60,7 @@ pub(super) fn plan(
     let mut out = Plan { sizes, ..Plan::default() };
     let mut event = Event::None;
     let created;
-    if !deployment.metadata.meta.deleting() {
+    if !deployment.metadata.deleting() {
         match new {
             Some(new) => {
                 let revision = max_revision(old.iter().copied()) + 1;
@@ -79,10 +80,10 @@ pub(super) fn plan(
             }
             None if may_create(deployment, &old, old_pods_running) => {
                 let total = old.iter().map(|s| s.replicas()).sum();
-                let collisions = deployment.status["collisionCount"].as_i64().unwrap_or(0);
+                let collisions = deployment.status.collision_count.unwrap_or(0);
                 let revision = max_revision(old.iter().copied()) + 1;
                 let set = new_set(deployment, revision, new_set_size(deployment, total, 0), collisions);
-                created = set["metadata"]["name"].as_str().unwrap_or_default().to_owned();
+                created = Header::from_tree(&set).metadata.name;
                 event = Event::Created(&created);
                 out.revision = Some(revision.to_string());
                 out.create = Some(set);
@@ -149,13 +150,13 @@ fn sets_to_delete(deployment: &Deployment, old: &[&ReplicaSet], scale: &[Scale])
     let Some(limit) = deployment.spec.revision_history_limit.and_then(|l| usize::try_from(l).ok()) else {
         return Vec::new();
     };
-    let mut old: Vec<&ReplicaSet> = old.iter().copied().filter(|s| !s.metadata.meta.deleting()).collect();
+    let mut old: Vec<&ReplicaSet> = old.iter().copied().filter(|s| !s.metadata.deleting()).collect();
     old.sort_by_key(|s| s.revision());
     old.truncate(old.len().saturating_sub(limit));
     old.retain(|s| {
         s.replicas() == 0
             && s.status.replicas == 0
-            && s.status.observed_generation >= s.metadata.meta.generation
+            && s.status.observed_generation >= s.metadata.generation
             && scale.iter().all(|step| step.name != s.name())
     });
     old.iter().map(|s| s.name().to_owned()).collect()

@@ -1,39 +1,37 @@
 //! The status of a PodDisruptionBudget: a pure function of it, its pods, their controllers and the current time.
 
-use crate::objects::scaled;
+use crate::objects::ObjectMeta;
+use crate::workload::Amount;
 use jiff::{SignedDuration, Timestamp};
-use serde::Deserialize;
 use serde_json::{Value, json};
 use skep_object::disruption;
-use skep_views::{ConditionStatus, PodObject};
+use skep_views::{ConditionStatus, PodObject, views};
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 /// A pod with an approved eviction that is not deleted within this time is no longer counted as disrupted.
 pub(super) const DELETION_TIMEOUT: SignedDuration = SignedDuration::from_secs(120);
 
-/// A PodDisruptionBudget.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default)]
-pub(super) struct Budget {
-    pub(super) metadata: skep_object::Meta,
-    pub(super) spec: Spec,
-    /// The whole status.
-    pub(super) status: Value,
-}
+views! {
+    /// A PodDisruptionBudget.
+    pub(super) struct Budget: View {
+        metadata: ObjectMeta = "metadata",
+        spec: Spec = "spec",
+        /// The whole status.
+        status: Value = "status",
+    }
 
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct Spec {
-    pub(super) selector: Value,
-    pub(super) min_available: Option<Value>,
-    pub(super) max_unavailable: Option<Value>,
+    pub(super) struct Spec {
+        selector: Value = "selector",
+        min_available: Option<Amount> = "minAvailable",
+        max_unavailable: Option<Amount> = "maxUnavailable",
+    }
 }
 
 impl Spec {
     /// Whether the expected number of pods is read from the scales of their controllers.
     pub(super) fn depends_on_scale(&self) -> bool {
-        self.max_unavailable.is_some() || self.min_available.as_ref().is_some_and(Value::is_string)
+        self.max_unavailable.is_some() || matches!(self.min_available, Some(Amount::Percent(_)))
     }
 }
 
@@ -93,10 +91,10 @@ fn count(number: usize) -> i64 {
 fn expected(input: &Input<'_>) -> (i64, i64) {
     let spec = &input.budget.spec;
     let scale: i64 = input.scales.values().sum();
-    match (&spec.max_unavailable, &spec.min_available) {
-        (Some(most), _) => (scale, (scale - scaled(Some(most), scale, true)).max(0)),
-        (_, Some(least)) if least.is_string() => (scale, scaled(Some(least), scale, true)),
-        (_, Some(least)) => (count(input.pods.len()), least.as_i64().unwrap_or(0)),
+    match (spec.max_unavailable, spec.min_available) {
+        (Some(most), _) => (scale, (scale - most.scaled(scale, true)).max(0)),
+        (_, Some(Amount::Number(least))) => (count(input.pods.len()), least),
+        (_, Some(least)) => (scale, least.scaled(scale, true)),
         _ => (0, 0),
     }
 }

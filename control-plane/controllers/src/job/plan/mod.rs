@@ -7,16 +7,17 @@ use super::failure::{
     self, FailureAction, Failures, fails_index, failure_action, failure_counts, success_message,
 };
 use super::model::{
-    FINALIZER, INDEX, INDEX_FAILURES, INDEX_IGNORED, Job, annotation_count, ended_at, index, tracked,
+    FINALIZER, INDEX, INDEX_FAILURES, INDEX_IGNORED, Job, Template, annotation_count, ended_at, index,
+    tracked,
 };
 use crate::claim::claim;
-use crate::objects::{self, controlled_by};
+use crate::objects::{self, annotate, controlled_by, set_label};
 use crate::replicaset::pod_from;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use skep_object::LabelSelector;
 use skep_object::indexes::Indexes;
-use skep_views::{PodObject, PodPhase};
+use skep_views::{FromTree, PodObject, PodPhase};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
@@ -323,7 +324,7 @@ fn end(state: &PodState<'_>, start: Option<Timestamp>, plan: &mut Plan) -> Optio
 
 /// Whether in-place restarts reach the backoff limit (`restartPolicy: OnFailure`).
 fn restarted_too_often(state: &PodState<'_>, limit: i64) -> bool {
-    if state.job.spec.template.pointer("/spec/restartPolicy").is_none_or(|p| p != "OnFailure") {
+    if Template::from_tree(&state.job.spec.template).restart_policy != "OnFailure" {
         return false;
     }
     let running =
@@ -432,12 +433,12 @@ fn pod(job: &Job, index: Option<(i64, Option<(i64, i64)>)>) -> Value {
     let suffix = format!("-{index}-");
     let prefix: String = meta.name.chars().take(PREFIX_MAX.saturating_sub(suffix.len())).collect();
     pod["metadata"]["generateName"] = format!("{prefix}{suffix}").into();
-    pod["metadata"]["annotations"][INDEX] = index.to_string().into();
-    pod["metadata"]["labels"][INDEX] = index.to_string().into();
+    annotate(&mut pod, INDEX, index.to_string());
+    set_label(&mut pod, INDEX, index.to_string());
     if let Some((failed, ignored)) = failures {
-        pod["metadata"]["annotations"][INDEX_FAILURES] = failed.to_string().into();
+        annotate(&mut pod, INDEX_FAILURES, failed.to_string());
         if ignored > 0 {
-            pod["metadata"]["annotations"][INDEX_IGNORED] = ignored.to_string().into();
+            annotate(&mut pod, INDEX_IGNORED, ignored.to_string());
         }
     }
     pod["spec"]["hostname"] = format!("{}-{index}", meta.name).into();
@@ -501,7 +502,7 @@ fn count_finished(
     let tracked_uids: HashSet<&str> =
         state.pods.iter().filter(|p| tracked(p)).map(|p| &*p.meta().uid).collect();
     let known = &job.status.uncounted_terminated_pods;
-    let mut lists = [known.succeeded.clone(), known.failed.clone()];
+    let mut lists = [known.succeeded.to_vec(), known.failed.to_vec()];
     count_untracked(&mut status, &mut lists, job, |uid| !tracked_uids.contains(uid));
     let (mut counted, mut capped) = (0, false);
     let mut untracked = HashSet::new();

@@ -1,11 +1,11 @@
 //! The plan for a ReplicaSet: a pure function of it, the pods of its namespace and the current time.
 
+use crate::workload::TemplateLabels;
 use jiff::Timestamp;
-use serde::Deserialize;
 use serde_json::{Value, json};
 use skep_object::Meta;
 use skep_object::well_known::DELETION_COST;
-use skep_views::{Availability, PodObject, PodPhase};
+use skep_views::{Availability, FromTree, PodObject, PodPhase, views};
 use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::time::Duration;
@@ -13,14 +13,14 @@ use std::time::Duration;
 /// Limit of pods created or deleted per reconcile (`BurstReplicas`).
 pub(super) const BURST: usize = 500;
 
-/// The fields read of `spec`.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(crate) struct Spec {
-    pub(crate) replicas: Option<i64>,
-    pub(crate) min_ready_seconds: u64,
-    pub(crate) selector: Value,
-    pub(crate) template: Value,
+views! {
+    /// The fields read of `spec`.
+    pub(crate) struct Spec {
+        replicas: Option<i64> = "replicas",
+        min_ready_seconds: u64 = "minReadySeconds",
+        selector: Value = "selector",
+        template: Value = "template",
+    }
 }
 
 /// The inputs of [`plan`].
@@ -61,11 +61,9 @@ pub(crate) fn plan(input: &Input<'_>) -> Plan {
         }
     }
     let min_ready = Duration::from_secs(input.spec.min_ready_seconds);
-    let template = input.spec.template.pointer("/metadata/labels").and_then(Value::as_object);
+    let TemplateLabels { labels } = TemplateLabels::from_tree(&input.spec.template);
     let labelled = |pod: &PodObject| {
-        template.is_none_or(|t| {
-            t.iter().all(|(k, v)| pod.meta().labels.get(k.as_str()).map(|l| &**l) == v.as_str())
-        })
+        labels.iter().all(|(key, value)| pod.meta().labels.get(key).is_some_and(|own| **own == *value))
     };
     let (mut ready, mut available, mut fully_labeled) = (0u32, 0u32, 0u32);
     for pod in &active {

@@ -2,6 +2,7 @@
 
 use super::claims::{Claim, ClaimOwner, OwnerChange};
 use super::model::{NAME_LABEL, Set, SetStatus, parse_name, revision_of};
+use crate::workload::StrategyType;
 use jiff::Timestamp;
 use serde_json::Value;
 use skep_views::{Availability, PodObject, PodPhase};
@@ -76,7 +77,7 @@ fn running_and_ready(pod: &PodObject) -> bool {
 pub(super) fn plan(input: &Input<'_>) -> Plan {
     let set = input.set;
     let mut plan = Plan { status: status(input), requeue_after: requeue_after(input), ..Plan::default() };
-    if !set.metadata.meta.deleting() {
+    if !set.metadata.deleting() {
         let slots = slots(input);
         let mut condemned: Vec<Slot<'_>> = input.pods.iter().filter_map(|p| condemned(set, p)).collect();
         condemned.sort_by_key(|p| std::cmp::Reverse(p.ordinal));
@@ -120,8 +121,8 @@ impl Input<'_> {
     fn version(&self, ordinal: i64, current_replicas: i64) -> &Version {
         let strategy = &self.set.spec.update_strategy;
         let kept = match &strategy.rolling_update {
-            Some(update) => update.partition.unwrap_or(0),
-            None if strategy.kind == "RollingUpdate" => current_replicas,
+            Some(update) => update.partition,
+            None if strategy.kind == StrategyType::RollingUpdate => current_replicas,
             None => 0,
         };
         if ordinal < self.set.start() + kept { self.current } else { self.update }
@@ -320,7 +321,7 @@ fn roll<'a>(input: &Input<'a>, slots: &[Slot<'a>], plan: &mut Plan) {
 
 fn status(input: &Input<'_>) -> SetStatus {
     let mut status = SetStatus {
-        observed_generation: input.set.metadata.meta.generation,
+        observed_generation: input.set.metadata.generation,
         current_revision: input.current.name.clone(),
         update_revision: input.update.name.clone(),
         collision_count: input.collisions,
@@ -343,7 +344,7 @@ fn status(input: &Input<'_>) -> SetStatus {
 /// Once all pods have the update revision it becomes the current one.
 fn complete(set: &Set, status: &mut SetStatus) {
     let all = set.replicas();
-    if set.spec.update_strategy.kind == "RollingUpdate"
+    if set.spec.update_strategy.kind == StrategyType::RollingUpdate
         && (status.updated_replicas, status.ready_replicas, status.replicas) == (all, all, all)
     {
         status.current_replicas = status.updated_replicas;

@@ -1,6 +1,7 @@
 mod steady;
 
 use super::*;
+use crate::testing::view;
 
 fn now() -> Timestamp {
     "2026-05-01T12:00:00Z".parse().unwrap()
@@ -19,7 +20,7 @@ fn pods(number: usize) -> Vec<PodObject> {
 }
 
 fn spec(metrics: Value) -> Spec {
-    serde_json::from_value(json!({"minReplicas": 1, "maxReplicas": 10, "metrics": metrics})).unwrap()
+    view(&json!({"minReplicas": 1, "maxReplicas": 10, "metrics": metrics}))
 }
 
 fn cpu() -> Value {

@@ -3,6 +3,7 @@
 use super::*;
 use crate::autoscaler::model::{Sample, Samples};
 use crate::testing::set_meta;
+use crate::testing::view;
 use jiff::SignedDuration;
 use skep_testing::Random;
 
@@ -103,8 +104,7 @@ fn simulate(scenario: Scenario, random: &mut Random) -> Vec<i64> {
     let (mut replicas, most) = scenario.replicas;
     let mut metric = cpu();
     metric["resource"]["target"]["averageUtilization"] = scenario.target.into();
-    let spec: Spec =
-        serde_json::from_value(json!({"minReplicas": 1, "maxReplicas": most, "metrics": [metric]})).unwrap();
+    let spec: Spec = view(&json!({"minReplicas": 1, "maxReplicas": most, "metrics": [metric]}));
     let (mut workload, mut history) = (Workload::default(), History::default());
     workload.scale(replicas, -HOUR);
     let mut counts = Vec::new();

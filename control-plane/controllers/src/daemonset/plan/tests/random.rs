@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::simulation::{Pods, Scenario, Simulation, simulate};
+use crate::testing::view;
 
 const HASHES: [&str; 4] = ["a", "b", "c", "d"];
 
@@ -93,7 +94,7 @@ impl Simulation for World {
                 let taints = scenario.pick(&[json!([]), taint("NoSchedule"), taint("NoExecute")]);
                 self.nodes[at] = node(&self.nodes[at].meta().name, json!({}), taints);
             }
-            5 => self.set.spec.update_strategy = serde_json::from_value(strategy(scenario)).unwrap(),
+            5 => self.set.spec.update_strategy = view(&strategy(scenario)),
             _ => self.pods.disturb(scenario),
         }
         let nodes: Vec<String> =

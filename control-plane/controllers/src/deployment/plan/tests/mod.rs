@@ -49,7 +49,7 @@ fn apply(deployment: &mut Deployment, sets: &mut Vec<ReplicaSet>, plan: &Plan) {
         annotations.insert(MAX.into(), plan.sizes.1.to_string());
     }
     sets.retain(|s| !plan.delete.contains(&s.name().to_owned()));
-    deployment.status = plan.status.clone();
+    deployment.status = plan.status.clone().into();
     if let Some(revision) = &plan.revision {
         deployment.metadata.annotations.get_or_insert_default().insert(REVISION.into(), revision.clone());
     }
@@ -101,7 +101,7 @@ fn settle(deployment: &mut Deployment, sets: &mut Vec<ReplicaSet>, check: bool) 
 }
 
 fn progressing(deployment: &Deployment) -> &str {
-    let conditions = deployment.status["conditions"].as_array().unwrap();
+    let conditions = deployment.status.tree["conditions"].as_array().unwrap();
     conditions.iter().find(|c| c["type"] == "Progressing").unwrap()["reason"].as_str().unwrap()
 }
 
@@ -114,7 +114,7 @@ fn a_new_deployment_creates_a_replica_set() {
     assert_eq!(sets[0].replicas(), 3);
     assert!(sets[0].metadata.meta.labels.contains_key("pod-template-hash"));
     assert_eq!(d.metadata.annotation(REVISION), Some("1"));
-    assert_eq!(d.status["availableReplicas"], 3);
+    assert_eq!(d.status.tree["availableReplicas"], 3);
     assert_eq!(progressing(&d), "NewReplicaSetAvailable");
 }
 

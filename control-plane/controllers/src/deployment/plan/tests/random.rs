@@ -1,12 +1,14 @@
 //! Random scenarios: whatever users change, a rollout completes, and never has too many pods or too few.
 
 use super::*;
-use crate::deployment::model::{DeploymentSpec, ROLLBACK, ReplicaSetStatus, Strategy};
+use crate::deployment::model::{DeploymentSpec, ROLLBACK};
 use crate::deployment::rollback::rollback;
 use crate::objects::controller_reference;
 use crate::replicaset::plan::{Input as SetInput, Plan as SetPlan, Spec as SetSpec, plan as plan_set};
 use crate::replicaset::pod_from;
 use crate::simulation::{Pods, Scenario, Simulation, simulate};
+use crate::testing::view;
+use crate::workload::{Strategy, StrategyType};
 use std::collections::BTreeMap;
 
 const IMAGES: [&str; 4] = ["a", "b", "c", "d"];
@@ -26,7 +28,7 @@ fn replicas(scenario: &mut Scenario) -> i64 {
 
 fn strategy(scenario: &mut Scenario) -> Strategy {
     let (surge, unavailable) = (scenario.pick(&LIMITS), scenario.pick(&LIMITS));
-    serde_json::from_value(rolling(surge, unavailable)).unwrap()
+    view(&rolling(surge, unavailable))
 }
 
 fn set_image(spec: &mut DeploymentSpec, image: &str) {
@@ -48,7 +50,7 @@ impl World {
     fn set_plan(&self, set: &ReplicaSet, now: Timestamp) -> SetPlan {
         let spec = SetSpec {
             replicas: set.spec.replicas,
-            min_ready_seconds: set.spec.min_ready_seconds.unsigned_abs(),
+            min_ready_seconds: set.spec.min_ready_seconds,
             ..SetSpec::default()
         };
         let pods = &self.pods[set.name()].list;
@@ -59,7 +61,7 @@ impl World {
     fn count(&mut self, now: Timestamp) {
         let counts: Vec<Value> = self.sets.iter().map(|set| self.set_plan(set, now).counts).collect();
         for (set, counts) in self.sets.iter_mut().zip(counts) {
-            set.status = serde_json::from_value::<ReplicaSetStatus>(counts).unwrap();
+            set.status = view(&counts);
         }
     }
 
@@ -110,7 +112,7 @@ impl World {
             || plan.revision.is_some()
             || !plan.scale.is_empty()
             || !plan.delete.is_empty()
-            || plan.status != self.deployment.status;
+            || plan.status != self.deployment.status.tree;
         apply(&mut self.deployment, &mut self.sets, &plan);
         self.pods.retain(|name, _| self.sets.iter().any(|set| set.name() == name));
         for set in &self.sets {
@@ -140,7 +142,7 @@ impl Simulation for World {
                 spec.replicas = Some(replicas(scenario));
             }
             4 => spec.paused = !spec.paused,
-            5 if spec.strategy.kind == "RollingUpdate" => spec.strategy = strategy(scenario),
+            5 if spec.strategy.kind == StrategyType::RollingUpdate => spec.strategy = strategy(scenario),
             6 => {
                 let revision = scenario.pick(&["0", "0", "1", "2", "7"]);
                 let annotations = self.deployment.metadata.annotations.get_or_insert_default();
@@ -187,7 +189,7 @@ impl Simulation for World {
     fn check_end(&self) {
         let want = self.deployment.replicas();
         for field in ["replicas", "updatedReplicas", "availableReplicas"] {
-            assert_eq!(self.deployment.status[field].as_i64().unwrap_or(0), want, "{field}");
+            assert_eq!(self.deployment.status.tree[field].as_i64().unwrap_or(0), want, "{field}");
         }
         assert_eq!(progressing(&self.deployment), "NewReplicaSetAvailable");
         let (new, old) = split_sets(&self.deployment, &self.sets);

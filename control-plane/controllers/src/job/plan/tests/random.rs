@@ -3,6 +3,7 @@
 
 use super::*;
 use crate::simulation::{Pods, Scenario, Simulation, simulate};
+use skep_views::decode::Mode;
 
 /// The exit code for which the pod failure policy has a rule.
 const KNOWN_CODE: i64 = 42;
@@ -72,7 +73,7 @@ impl JobWithPods {
 
     fn write(&mut self, status: &Value) {
         self.status = status.clone();
-        self.job.status = serde_json::from_value(status.clone()).unwrap();
+        self.job.status = Mode::Strict.decode(status.clone()).unwrap();
     }
 
     fn create(&mut self, body: &Value, now: Timestamp) {

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::simulation::{Pods, Scenario, Simulation, simulate};
+use crate::testing::view;
 
 const IMAGES: [&str; 4] = ["a", "b", "c", "d"];
 
@@ -80,7 +81,7 @@ impl Simulation for World {
                 self.image = scenario.pick(&IMAGES);
                 self.set.spec.replicas = Some(replicas(scenario));
             }
-            4 => self.set.spec.update_strategy = serde_json::from_value(strategy(scenario)).unwrap(),
+            4 => self.set.spec.update_strategy = view(&strategy(scenario)),
             _ => self.pods.disturb(scenario),
         }
         let spec = &self.set.spec;
