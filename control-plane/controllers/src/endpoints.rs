@@ -133,26 +133,25 @@ impl Controller {
 fn desired(service: &ServiceObject, packed: &Packed<'_>, old: Option<Value>, differs: bool) -> Option<Value> {
     let mut labels = endpoint_labels(service);
     labels.insert(MANAGED_BY.0.into(), MANAGED_BY.1.into());
-    let old_metadata = old.as_ref().map(|old| old["metadata"].clone());
+    let existed = old.is_some();
     let mut tree = old.unwrap_or_else(|| {
         let meta = service.meta();
         json!({"apiVersion": "v1", "kind": "Endpoints", "metadata": {"name": meta.name, "namespace": meta.namespace}})
     });
-    tree["metadata"]["labels"] = labels.into();
-    match (packed.truncated, tree["metadata"]["annotations"].as_object_mut()) {
-        (true, _) => tree["metadata"]["annotations"][OVER_CAPACITY] = "truncated".into(),
-        (false, Some(annotations)) => {
-            annotations.remove(OVER_CAPACITY);
-        }
-        (false, None) => {
-            tree["metadata"].as_object_mut()?.remove("annotations");
-        }
+    let metadata = &mut tree["metadata"];
+    let before = metadata.clone();
+    metadata["labels"] = labels.into();
+    match (packed.truncated, &mut metadata["annotations"]) {
+        (true, annotations) => annotations[OVER_CAPACITY] = "truncated".into(),
+        (false, Value::Object(annotations)) => drop(annotations.remove(OVER_CAPACITY)),
+        (false, _) => drop(metadata.as_object_mut()?.remove("annotations")),
     }
+    let keeps_metadata = existed && *metadata == before;
     let new = packed.trees();
     // A different order alone causes no write.
     if differs || repack(&subsets::read(&tree)) != repack(&new) {
         tree["subsets"] = new.into_iter().map(Subset::value).collect();
-    } else if old_metadata.as_ref() == Some(&tree["metadata"]) {
+    } else if keeps_metadata {
         return None;
     }
     if list(&tree, "/subsets").is_empty() {

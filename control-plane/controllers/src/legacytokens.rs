@@ -6,14 +6,14 @@ use crate::runtime::{Key, Queue, work};
 use jiff::Timestamp;
 use jiff::civil::Date;
 use jiff::tz::TimeZone;
-use serde_json::{Value, json};
+use serde_json::json;
 use skep_base::clock;
 use skep_client::{Client, ClientExt, DeleteOptions, Informer, Patch, WriteOptions};
-use skep_object::json::{annotation, text};
 use skep_object::pod::refs;
 use skep_object::token_secret::{ACCOUNT, INVALID_SINCE, LAST_USED, TRACKING, TYPE};
 use skep_object::{Status, well_known};
 use skep_views::collections::{CONFIG_MAPS, SECRETS};
+use skep_views::{ConfigMap, Reference, Secret, Text, View, views};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,8 +25,12 @@ const UNUSED: Duration = Duration::from_secs(365 * DAY);
 const INTERVAL: Duration = Duration::from_secs(DAY);
 const DAY: u64 = 24 * 3600;
 
-fn label<'a>(secret: &'a Value, key: &str) -> Option<&'a str> {
-    secret.pointer("/metadata/labels")?.get(key)?.as_str()
+views! {
+    /// A ServiceAccount.
+    struct Account: View {
+        uid: Text = "metadata" / "uid",
+        secrets: Box<[Reference]> = "secrets",
+    }
 }
 
 /// A day as labels have it: `2026-01-31`.
@@ -55,30 +59,28 @@ enum Action {
 
 /// What to do with a Secret. `account` is its service account; `is_mounted` says whether a pod uses it.
 fn action(
-    secret: &Value,
-    account: Option<&Value>,
+    Secret { metadata, kind, .. }: &Secret,
+    account: Option<&Account>,
     is_mounted: impl FnOnce() -> bool,
     now: Timestamp,
 ) -> Action {
     let limit = now.checked_sub(UNUSED).unwrap_or(now);
-    let created = text(secret, "/metadata/creationTimestamp").parse::<Timestamp>();
-    let is_old = created.is_ok_and(|created| created < limit);
-    if text(secret, "/type") != TYPE || !is_old || !text(secret, "/metadata/deletionTimestamp").is_empty() {
+    let is_old = metadata.creation_timestamp.is_some_and(|created| created < limit);
+    if kind != TYPE || !is_old || metadata.deletion_timestamp.is_some() {
         return Action::Keep;
     }
     // Without the label it has not been used since recording began.
     let is_unused =
-        label(secret, LAST_USED).is_none_or(|last| day(last).is_some_and(|last| last < day_of(limit)));
+        metadata.labels.get(LAST_USED).is_none_or(|last| day(last).is_some_and(|last| last < day_of(limit)));
     // Only generated tokens are listed in their account.
-    let uid = annotation(secret, well_known::SERVICE_ACCOUNT_UID).unwrap_or_default();
-    let account = account.filter(|account| uid.is_empty() || text(account, "/metadata/uid") == uid);
-    let listed = account.and_then(|account| account["secrets"].as_array());
-    let name = text(secret, "/metadata/name");
-    let is_generated = listed.is_some_and(|secrets| secrets.iter().any(|secret| secret["name"] == name));
+    let uid = metadata.annotations.get(well_known::SERVICE_ACCOUNT_UID).unwrap_or_default();
+    let account = account.filter(|account| uid.is_empty() || account.uid == uid);
+    let is_generated =
+        account.is_some_and(|account| account.secrets.iter().any(|listed| listed.name == metadata.name));
     if !is_unused || !is_generated || is_mounted() {
         return Action::Keep;
     }
-    match label(secret, INVALID_SINCE).and_then(day) {
+    match metadata.labels.get(INVALID_SINCE).and_then(day) {
         None => Action::Invalidate,
         Some(since) if since < day_of(limit) => Action::Delete,
         Some(_) => Action::Keep,
@@ -96,18 +98,20 @@ impl Controller {
     /// Cleans up once. A Secret that cannot be changed is tried again the next day.
     async fn clean(&self, now: Timestamp) -> Result<(), Status> {
         let target = CONFIG_MAPS.item("kube-system", TRACKING);
-        let tracking = self.client.find(&target).await?.map(|tracking| tracking.value()).unwrap_or_default();
-        if !is_tracked(text(&tracking, "/data/since"), now) {
+        let tracking =
+            self.client.find(&target).await?.map(|tracking| ConfigMap::decode(&tracking)).unwrap_or_default();
+        if !is_tracked(tracking.data.get("since").unwrap_or_default(), now) {
             return Ok(());
         }
         let mut mounted: HashMap<Box<str>, HashSet<String>> = HashMap::new();
         for object in self.secrets.list() {
             // There may be many Secrets, so other tasks run in between.
             tokio::task::yield_now().await;
-            let secret = object.value();
+            let secret = Secret::decode(&object);
             let (namespace, name) = (&object.meta().namespace, &object.meta().name);
-            let account = self.accounts.get(namespace, annotation(&secret, ACCOUNT).unwrap_or_default());
-            let account = account.map(|account| account.value());
+            let account =
+                self.accounts.get(namespace, secret.metadata.annotations.get(ACCOUNT).unwrap_or_default());
+            let account = account.map(|account| Account::decode(&account));
             let is_mounted = || {
                 let names = mounted.entry(namespace.clone()).or_insert_with(|| self.mounted(namespace));
                 names.contains(&**name)
@@ -177,7 +181,8 @@ pub(crate) fn start(context: &Context) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::Api;
+    use crate::testing::{Api, view};
+    use serde_json::Value;
 
     const OLD: &str = "2020-01-01T00:00:00Z";
 
@@ -207,7 +212,7 @@ mod tests {
             ("2026-01-01T00:00:00Z", json!({}), &account, false, Action::Keep),
         ] {
             let secret = secret(created, labels);
-            assert_eq!(action(&secret, Some(account), || mounted, now()), expected, "{secret}");
+            assert_eq!(action(&view(&secret), Some(&view(account)), || mounted, now()), expected, "{secret}");
         }
     }
 

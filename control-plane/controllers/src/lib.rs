@@ -59,16 +59,19 @@ pub use gateway::expose_certificates;
 pub use loadbalancer::LoadBalancer;
 pub use nodes::check_cluster_cidr;
 pub use nodes::ipam::expose_pod_cidrs;
-use parking_lot::{Mutex};
+use parking_lot::Mutex;
+pub use policies::PolicyChecker;
 use selection::{CONTROLLERS, GARBAGE_COLLECTOR, OWN};
+pub use selection::{Selection, is_own};
 use skep_client::{Client, Collection, Informer};
 use skep_object::{GroupResource, GroupVersionKind};
-use skep_views::collections::{DEPLOYMENTS, ENDPOINT_SLICES, ENDPOINTS, NAMESPACES, NODES, PODS, REPLICA_SETS, SECRETS, SERVICE_ACCOUNTS, SERVICES};
-use std::collections::{HashMap};
-use std::sync::{Arc};
-use std::time::{Duration};
-pub use policies::PolicyChecker;
-pub use selection::{Selection, is_own};
+use skep_views::collections::{
+    DEPLOYMENTS, ENDPOINT_SLICES, ENDPOINTS, NAMESPACES, NODES, PODS, REPLICA_SETS, SECRETS,
+    SERVICE_ACCOUNTS, SERVICES,
+};
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
 
 /// Name of the controller of the cluster's DNS Service.
 const CLUSTER_DNS: &str = "cluster-dns-controller";

@@ -10,8 +10,8 @@ use skep_object::conditions::{self, Condition};
 use skep_object::disruption::DISRUPTION_TARGET;
 use skep_object::meta::OwnerReference;
 use skep_object::{Meta, Object};
-use skep_views::FromTree;
 use skep_views::decode::{Field, Mode};
+use skep_views::{ConditionStatus, FromTree, Text, views};
 use std::collections::BTreeMap;
 use std::ops::Deref;
 
@@ -125,6 +125,16 @@ pub(crate) fn disruption_target(pod: &Meta, cause: Option<(&str, &str)>, now: Ti
         condition["observedGeneration"] = pod.generation.into();
     }
     condition
+}
+
+views! {
+    /// A condition that [`set_condition`] has written.
+    pub(crate) struct Reported {
+        kind: Text = "type",
+        status: ConditionStatus = "status",
+        reason: Text = "reason",
+        observed_generation: Option<i64> = "observedGeneration",
+    }
 }
 
 /// Sets a condition with the generation of the object that it is about. Objects that were stored without a generation have 0.

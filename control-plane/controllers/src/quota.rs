@@ -3,18 +3,19 @@
 //! In between, each write updates the usage in its own transaction. A recalculated usage is therefore only written if the quota has
 //! not changed since.
 
+use crate::objects::WithTree;
 use crate::reconcile::work_with;
 use crate::runtime::{self, Key, Outcome, Queue};
 use crate::{Context, ManagedResource};
 use serde_json::Value;
 use skep_client::{Client, Collection, Informer, ListOptions, WriteOptions};
-use skep_object::json::text;
 use skep_object::pod::amounts::Amounts;
 use skep_object::quota::charge::recount;
 use skep_object::quota::devices::{Related, requester};
 use skep_object::quota::usage;
 use skep_object::{GroupResource, Object, Status};
 use skep_views::collections::{DEVICE_CLASSES, PODS, RESOURCE_CLAIMS, RESOURCE_QUOTAS};
+use skep_views::{Text, View, views};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,17 +26,38 @@ const NAME: &str = "resourcequota-controller";
 /// are stuck terminating.
 const RESYNC_PERIOD: Duration = Duration::from_secs(300);
 
-fn part<'a>(quota: &'a Value, pointer: &str) -> Option<&'a Value> {
-    quota.pointer(pointer).filter(|part| !part.is_null())
+views! {
+    /// A ResourceQuota.
+    struct Quota: View {
+        spec: WithTree<Limits> = "spec",
+        status: Limits = "status",
+    }
+
+    struct Limits {
+        hard: Option<Value> = "hard",
+        /// Only in the status.
+        used: Value = "used",
+    }
+
+    /// A DeviceClass.
+    struct DeviceClass: View {
+        extended_resource: Text = "spec" / "extendedResourceName",
+    }
+}
+
+impl Quota {
+    /// The names of the limits in its spec.
+    fn limited(&self) -> impl Iterator<Item = &String> {
+        self.spec.hard.iter().filter_map(Value::as_object).flat_map(|hard| hard.keys())
+    }
 }
 
 /// Whether the usage must be recalculated: for a new quota, changed limits, or limits that just took effect, since writes during
 /// the first calculation were not charged.
 fn needs_recalculation(old: Option<&Object>, new: &Object) -> bool {
-    let Some(old) = old.map(Object::value) else { return true };
-    let new = new.value();
-    let same = |pointer: &str| part(&old, pointer) == part(&new, pointer);
-    !same("/spec") || !same("/status/hard") || part(&new, "/spec/hard") != part(&new, "/status/hard")
+    let Some(old) = old.map(Quota::decode) else { return true };
+    let new = Quota::decode(new);
+    old.spec != new.spec || old.status.hard != new.status.hard || new.spec.hard != new.status.hard
 }
 
 /// The part of an object on which its usage depends. There may be gigabytes of Secrets and ConfigMaps, which need not be decoded.
@@ -51,11 +73,8 @@ struct Controller {
 
 /// Those of these quotas that limit an extended resource.
 fn of_extended(quotas: &[Arc<Object>]) -> Vec<Key> {
-    let limits = |quota: &&Arc<Object>| {
-        quota.value()["spec"]["hard"]
-            .as_object()
-            .is_some_and(|hard| hard.keys().any(|name| usage::limits_extended(name)))
-    };
+    let limits =
+        |quota: &&Arc<Object>| Quota::decode(quota).limited().any(|name| usage::limits_extended(name));
     quotas.iter().filter(limits).map(|quota| Key::of(quota)).collect()
 }
 
@@ -63,7 +82,7 @@ fn of_extended(quotas: &[Arc<Object>]) -> Vec<Key> {
 fn follow_devices(context: &Context, quotas: &Informer, queue: &Queue) {
     let all = quotas.clone();
     runtime::enqueue(&context.informers.of(&DEVICE_CLASSES), queue, move |change| {
-        let name = |class: &Object| text(&class.value(), "/spec/extendedResourceName").to_owned();
+        let name = |class: &Object| DeviceClass::decode(class).extended_resource;
         if runtime::concerns(change, name) { of_extended(&all.list()) } else { Vec::new() }
     });
     let all = quotas.clone();
@@ -103,10 +122,10 @@ impl Controller {
             let namespaced = resources.iter().filter(|managed| managed.namespaced);
             namespaced.map(|managed| (managed.group_resource(), managed.collection.clone())).collect()
         };
-        let hard = part(&quota, "/spec/hard").and_then(Value::as_object).cloned().unwrap_or_default();
+        let view = Quota::decode(&found);
         let (mut lists, mut unlisted) = (Vec::new(), Vec::new());
         for (resource, collection) in &known {
-            if usage::is_ignored(resource) || !hard.keys().any(|name| usage::tracks(resource, name)) {
+            if usage::is_ignored(resource) || !view.limited().any(|name| usage::tracks(resource, name)) {
                 continue;
             }
             // A consistent list not older than the quota: later writes are charged to the quota.
@@ -123,14 +142,14 @@ impl Controller {
         });
         let mut status = recount(&quota, &resources, all, &extended, jiff::Timestamp::now());
         // The usage of a resource that cannot be listed stays as it is, or unknown. The other limits must still take effect.
-        for name in hard.keys().filter(|name| unlisted.iter().any(|(of, _)| usage::tracks(of, name))) {
+        for name in view.limited().filter(|name| unlisted.iter().any(|(of, _)| usage::tracks(of, name))) {
             let Some(used) = status["used"].as_object_mut() else { break };
-            match quota["status"]["used"].get(name) {
+            match view.status.used.get(name) {
                 Some(before) => used.insert(name.clone(), before.clone()),
                 None => used.remove(name),
             };
         }
-        if part(&quota, "/status") != Some(&status) {
+        if quota["status"] != status {
             // The resource version makes this fail if the quota was charged since; the calculation is then repeated.
             quota["status"] = status;
             self.client.update(&target.sub("status"), quota, &WriteOptions::default()).await?;

@@ -3,6 +3,7 @@
 
 use crate::Context;
 use crate::authority::{AccountToken, Authority};
+use crate::objects::annotate;
 use crate::reconcile::{ignore_missing, ignore_races, work_with};
 use crate::runtime::{Key, Outcome, Queue, enqueue};
 use base64::{Engine, engine::general_purpose::STANDARD};
@@ -12,6 +13,7 @@ use skep_object::token_secret::{ACCOUNT, TYPE};
 use skep_object::well_known::SERVICE_ACCOUNT_UID;
 use skep_object::{Object, Status};
 use skep_views::collections::{SECRETS, SERVICE_ACCOUNTS};
+use skep_views::{FromTree, Secret, View};
 use std::sync::Arc;
 
 /// Starts the controller.
@@ -22,7 +24,7 @@ pub(crate) fn start(context: &Context) {
     enqueue(&secrets, &queue, |change| {
         change
             .latest()
-            .filter(|secret| account_of(&secret.value()).is_some())
+            .filter(|secret| account_of(&Secret::decode(secret)).is_some())
             .map(|s| Key::of(s))
             .into_iter()
             .collect()
@@ -32,7 +34,8 @@ pub(crate) fn start(context: &Context) {
     enqueue(&accounts, &queue, move |change| {
         let Some(account) = change.latest() else { return Vec::new() };
         let (namespace, name) = (&account.meta().namespace, &account.meta().name);
-        let of = |secret: &Arc<Object>| account_of(&secret.value()).is_some_and(|(of, _)| *of == **name);
+        let of =
+            |secret: &Arc<Object>| account_of(&Secret::decode(secret)).is_some_and(|(of, _)| *of == **name);
         all.namespace(namespace).iter().filter(|secret| of(secret)).map(|secret| Key::of(secret)).collect()
     });
     let worker = Arc::new(Worker {
@@ -46,10 +49,10 @@ pub(crate) fn start(context: &Context) {
 }
 
 /// Name of the service account that a Secret belongs to, and its uid if specified.
-fn account_of(secret: &Value) -> Option<(String, String)> {
-    let annotation = |key| skep_object::json::annotation(secret, key).unwrap_or_default().to_owned();
+fn account_of(secret: &Secret) -> Option<(String, String)> {
+    let annotation = |key| secret.metadata.annotations.get(key).unwrap_or_default().to_owned();
     let name = annotation(ACCOUNT);
-    (secret["type"] == TYPE && !name.is_empty()).then(|| (name, annotation(SERVICE_ACCOUNT_UID)))
+    (secret.kind == TYPE && !name.is_empty()).then(|| (name, annotation(SERVICE_ACCOUNT_UID)))
 }
 
 /// Removes a deleted Secret from the accounts that list it.
@@ -81,8 +84,7 @@ impl Worker {
         let Some(secret) = self.secrets.get(&key.namespace, &key.name) else {
             return remove_references(&*self.client, &self.accounts, key).await;
         };
-        let tree = secret.value();
-        let Some((name, uid)) = account_of(&tree) else { return Ok(None) };
+        let Some((name, uid)) = account_of(&Secret::decode(&secret)) else { return Ok(None) };
         let target = SECRETS.item(&key.namespace, &key.name);
         // The informer may be outdated, and a wrong answer would delete the Secret.
         let account = self.client.find(&SERVICE_ACCOUNTS.item(&key.namespace, &name)).await?;
@@ -99,7 +101,7 @@ impl Worker {
             uid: &account.meta().uid,
         };
         let token = || self.authority.token(&account).map_err(Status::internal);
-        match completed(tree, &account, &self.root_ca, token)? {
+        match completed(secret.value(), &account, &self.root_ca, token)? {
             Some(tree) => {
                 ignore_races(self.client.update(&target, tree, &WriteOptions::default()).await).map(|()| None)
             }
@@ -115,31 +117,33 @@ fn completed(
     root_ca: &str,
     token: impl FnOnce() -> Result<String, Status>,
 ) -> Result<Option<Value>, Status> {
-    let value = |key: &str| secret["data"][key].as_str().unwrap_or_default().to_owned();
+    let Secret { data, .. } = Secret::from_tree(&secret);
+    let value = |key: &str| data.get(key).unwrap_or_default();
     let ca = STANDARD.encode(root_ca);
     let (needs_ca, needs_namespace, needs_token) =
         (value("ca.crt") != ca, value("namespace").is_empty(), value("token").is_empty());
     if !needs_ca && !needs_namespace && !needs_token {
         return Ok(None);
     }
+    let data = &mut secret["data"];
     if needs_ca {
-        secret["data"]["ca.crt"] = ca.into();
+        data["ca.crt"] = ca.into();
     }
     if needs_namespace {
-        secret["data"]["namespace"] = STANDARD.encode(of.namespace).into();
+        data["namespace"] = STANDARD.encode(of.namespace).into();
     }
     if needs_token {
-        secret["data"]["token"] = STANDARD.encode(token()?).into();
+        data["token"] = STANDARD.encode(token()?).into();
     }
-    secret["metadata"]["annotations"][ACCOUNT] = of.account.into();
-    secret["metadata"]["annotations"][SERVICE_ACCOUNT_UID] = of.uid.into();
+    annotate(&mut secret, ACCOUNT, of.account);
+    annotate(&mut secret, SERVICE_ACCOUNT_UID, of.uid);
     Ok(Some(secret))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::Api;
+    use crate::testing::{Api, view};
     use serde_json::json;
 
     #[tokio::test]
@@ -158,12 +162,12 @@ mod tests {
     fn token_secrets_are_filled_once() {
         let of = AccountToken { namespace: "d", secret: "s", account: "bot", uid: "u" };
         let bare = json!({"metadata": {"name": "s", "annotations": {ACCOUNT: "bot"}}, "type": TYPE});
-        assert_eq!(account_of(&bare), Some(("bot".into(), String::new())));
+        assert_eq!(account_of(&view(&bare)), Some(("bot".into(), String::new())));
         let full = completed(bare, &of, "pem", || Ok("a.b.c".into())).unwrap().unwrap();
         let data = json!({"ca.crt": STANDARD.encode("pem"), "namespace": STANDARD.encode("d"),
             "token": STANDARD.encode("a.b.c")});
         assert_eq!(full["data"], data);
-        assert_eq!(account_of(&full), Some(("bot".into(), "u".into())));
+        assert_eq!(account_of(&view(&full)), Some(("bot".into(), "u".into())));
         let never = || -> Result<String, Status> { Err(Status::internal("asked for a token")) };
         assert_eq!(completed(full.clone(), &of, "pem", never).unwrap(), None);
         // A new CA is written; the token is kept.
@@ -175,7 +179,7 @@ mod tests {
     #[test]
     fn other_secrets_are_ignored() {
         let annotated = |kind: &str| json!({"metadata": {"annotations": {ACCOUNT: "bot"}}, "type": kind});
-        assert_eq!(account_of(&annotated("Opaque")), None);
-        assert_eq!(account_of(&json!({"metadata": {}, "type": TYPE})), None);
+        assert_eq!(account_of(&view(&annotated("Opaque"))), None);
+        assert_eq!(account_of(&view(&json!({"metadata": {}, "type": TYPE}))), None);
     }
 }

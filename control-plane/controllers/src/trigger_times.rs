@@ -13,7 +13,7 @@ use std::collections::HashMap;
 /// Sets the annotation, or removes that of an earlier change.
 pub(crate) fn annotate(tree: &mut Value, at: Option<Timestamp>) {
     if let Some(at) = at {
-        tree["metadata"]["annotations"][LAST_CHANGE_TRIGGER_TIME] = at.to_string().into();
+        crate::objects::annotate(tree, LAST_CHANGE_TRIGGER_TIME, at.to_string());
     } else if let Some(all) = tree.pointer_mut("/metadata/annotations").and_then(Value::as_object_mut) {
         all.remove(LAST_CHANGE_TRIGGER_TIME);
     }

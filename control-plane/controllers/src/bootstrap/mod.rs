@@ -6,11 +6,11 @@ use crate::Context;
 use crate::reconcile::ignore_races;
 use crate::runtime::{Key, Outcome, Queue, enqueue, work};
 use jiff::Timestamp;
-use serde_json::Value;
 use skep_base::clock;
 use skep_client::{Change, Client, DeleteOptions, Informer, WriteOptions};
 use skep_object::Object;
 use skep_views::collections::{CONFIG_MAPS, SECRETS};
+use skep_views::{Secret, View};
 use std::sync::Arc;
 
 /// Namespace of the token Secrets.
@@ -55,17 +55,18 @@ pub(crate) fn start_signer(context: &Context) {
 
 /// The changed object if it is a token Secret.
 fn token_secret(change: &Change) -> Option<&Arc<Object>> {
-    change
-        .latest()
-        .filter(|secret| *secret.meta().namespace == *TOKEN_NAMESPACE && plan::is_token(&secret.value()))
+    change.latest().filter(|secret| {
+        *secret.meta().namespace == *TOKEN_NAMESPACE && plan::is_token(&Secret::decode(secret))
+    })
 }
 
 async fn clean(client: &Arc<dyn Client>, secrets: &Informer, key: &Key) -> Outcome {
     let Some(secret) = secrets.get(&key.namespace, &key.name) else { return Ok(None) };
-    match plan::expires_in(&secret.value(), Timestamp::now()) {
+    let token = Secret::decode(&secret);
+    match plan::expires_in(&token, Timestamp::now()) {
         None => Ok(None),
         Some(left) if !left.is_zero() => Ok(Some(left)),
-        Some(_) if plan::has_expired_unseen(&secret.value(), Timestamp::now()) && !clock::is_settled() => {
+        Some(_) if plan::has_expired_unseen(&token, Timestamp::now()) && !clock::is_settled() => {
             Ok(Some(clock::SETTLING))
         }
         Some(_) => {
@@ -81,7 +82,8 @@ async fn sign(client: &Arc<dyn Client>, secrets: &Informer, published: &Informer
     // Without the tokens, all signatures would be removed.
     secrets.synced().await;
     let Some(map) = published.get(&key.namespace, &key.name) else { return Ok(None) };
-    let tokens: Vec<Value> = secrets.namespace(TOKEN_NAMESPACE).iter().map(|secret| secret.value()).collect();
+    let tokens: Vec<Secret> =
+        secrets.namespace(TOKEN_NAMESPACE).iter().map(|secret| Secret::decode(secret)).collect();
     if let Some(map) = plan::with_signatures(map.value(), &tokens, Timestamp::now()) {
         let target = CONFIG_MAPS.item(&key.namespace, &key.name);
         ignore_races(client.update(&target, map, &WriteOptions::default()).await)?;

@@ -4,6 +4,7 @@ use base64::{Engine, engine::general_purpose::STANDARD, engine::general_purpose:
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 use skep_object::well_known::BOOTSTRAP_TOKEN;
+use skep_views::Secret;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -14,18 +15,17 @@ const SIGNED_KEY: &str = "kubeconfig";
 /// Prefix of the signatures' keys, followed by the token id.
 const SIGNATURE_PREFIX: &str = "jws-kubeconfig-";
 
-fn field(secret: &Value, key: &str) -> Option<String> {
-    let text = secret.get("data")?.get(key)?.as_str()?;
-    String::from_utf8(STANDARD.decode(text).ok()?).ok()
+fn field(secret: &Secret, key: &str) -> Option<String> {
+    String::from_utf8(STANDARD.decode(secret.data.get(key)?).ok()?).ok()
 }
 
 /// Whether a Secret holds a bootstrap token.
-pub(super) fn is_token(secret: &Value) -> bool {
-    secret["type"] == BOOTSTRAP_TOKEN
+pub(super) fn is_token(secret: &Secret) -> bool {
+    secret.kind == BOOTSTRAP_TOKEN
 }
 
 /// Time until a token expires: zero if it has, `None` if it never does. A token with an invalid expiration counts as expired.
-pub(super) fn expires_in(secret: &Value, now: Timestamp) -> Option<Duration> {
+pub(super) fn expires_in(secret: &Secret, now: Timestamp) -> Option<Duration> {
     let text = field(secret, "expiration").filter(|text| !text.is_empty())?;
     let Ok(at) = text.parse::<Timestamp>() else { return Some(Duration::ZERO) };
     let left = at.duration_since(now);
@@ -33,19 +33,17 @@ pub(super) fn expires_in(secret: &Value, now: Timestamp) -> Option<Duration> {
 }
 
 /// Whether a token that was valid once has expired long before `now`. Then no server was running at that time, or the clock is ahead.
-pub(super) fn has_expired_unseen(secret: &Value, now: Timestamp) -> bool {
-    let created =
-        secret["metadata"]["creationTimestamp"].as_str().and_then(|text| text.parse::<Timestamp>().ok());
+pub(super) fn has_expired_unseen(secret: &Secret, now: Timestamp) -> bool {
+    let created = secret.metadata.creation_timestamp;
     let end = field(secret, "expiration").and_then(|text| text.parse::<Timestamp>().ok());
     created.zip(end).is_some_and(|(created, end)| created < end && now.duration_since(end).as_secs() > 60)
 }
 
 /// Id and secret of a valid token that is meant for signing.
-fn signing_token(secret: &Value, now: Timestamp) -> Option<(String, String)> {
-    let name = secret.pointer("/metadata/name")?.as_str()?;
+fn signing_token(secret: &Secret, now: Timestamp) -> Option<(String, String)> {
     let (id, token_secret) = (field(secret, "token-id")?, field(secret, "token-secret")?);
     let valid = is_token(secret)
-        && name.strip_prefix(NAME_PREFIX) == Some(id.as_str())
+        && secret.metadata.name.strip_prefix(NAME_PREFIX) == Some(id.as_str())
         && id.len() == 6
         && !token_secret.is_empty()
         && expires_in(secret, now) != Some(Duration::ZERO)
@@ -63,7 +61,7 @@ fn signature(content: &str, id: &str, secret: &str) -> String {
 }
 
 /// The ConfigMap with one signature per signing token; `None` if it is unchanged.
-pub(super) fn with_signatures(mut map: Value, secrets: &[Value], now: Timestamp) -> Option<Value> {
+pub(super) fn with_signatures(mut map: Value, secrets: &[Secret], now: Timestamp) -> Option<Value> {
     let content = map["data"][SIGNED_KEY].as_str()?.to_owned();
     let tokens: BTreeMap<String, String> =
         secrets.iter().filter_map(|secret| signing_token(secret, now)).collect();
@@ -83,19 +81,21 @@ pub(super) fn with_signatures(mut map: Value, secrets: &[Value], now: Timestamp)
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::view;
 
     fn now() -> Timestamp {
         "2026-05-01T12:00:00Z".parse().unwrap()
     }
 
-    fn secret(id: &str, more: Value) -> Value {
+    fn secret(id: &str, more: Value) -> Secret {
         let mut data =
             json!({"token-id": id, "token-secret": "0123456789abcdef", "usage-bootstrap-signing": "true"});
         data.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
         for value in data.as_object_mut().unwrap().values_mut() {
             *value = STANDARD.encode(value.as_str().unwrap()).into();
         }
-        json!({"metadata": {"name": format!("{NAME_PREFIX}{id}")}, "type": BOOTSTRAP_TOKEN, "data": data})
+        let metadata = json!({"name": format!("{NAME_PREFIX}{id}")});
+        view(&json!({"metadata": metadata, "type": BOOTSTRAP_TOKEN, "data": data}))
     }
 
     #[test]
@@ -141,7 +141,7 @@ mod tests {
             let data = serde_json::json!({"expiration": STANDARD.encode(at(1000).to_string())});
             let secret =
                 serde_json::json!({"metadata": {"creationTimestamp": at(created).to_string()}, "data": data});
-            assert_eq!(has_expired_unseen(&secret, at(now)), expected, "{created} {now}");
+            assert_eq!(has_expired_unseen(&view(&secret), at(now)), expected, "{created} {now}");
         }
     }
 }

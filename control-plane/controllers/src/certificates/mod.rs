@@ -9,6 +9,7 @@ pub(crate) mod pods;
 use crate::Context;
 use crate::authority::Authority;
 use crate::expiry::Expiry;
+use crate::objects::WithTree;
 use crate::reconcile::{ignore_races, work_with};
 use crate::runtime::{Key, Outcome, Queue, enqueue, enqueue_objects};
 use addresses::NodeAddresses;
@@ -20,14 +21,34 @@ use serde_json::{Value, json};
 use skep_client::{Client, Informer, WriteOptions};
 use skep_object::Status;
 use skep_object::certificates::{Request, signers};
-use skep_object::json::texts;
+use skep_views::certificates::SigningRequest;
 use skep_views::collections::{CERTIFICATE_SIGNING_REQUESTS, SUBJECT_ACCESS_REVIEWS};
-use skep_views::{NodeObject, ServiceObject};
+use skep_views::{NodeObject, ServiceObject, Text, View, views};
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 const GROUP: &str = "certificates.k8s.io";
+
+views! {
+    /// The ready addresses of an Endpoints object.
+    struct Endpoints: View {
+        subsets: Box<[Subset]> = "subsets",
+    }
+
+    struct Subset {
+        addresses: Box<[Address]> = "addresses",
+    }
+
+    struct Address {
+        ip: Option<IpAddr> = "ip",
+    }
+
+    /// A SubjectAccessReview.
+    struct ReviewAnswer: View {
+        allowed: bool = "status" / "allowed",
+    }
+}
 
 /// Starts the approver.
 pub(crate) fn start_approver(context: &Context) {
@@ -56,7 +77,7 @@ pub(crate) fn start_cleaner(context: &Context) {
         client: context.client("certificate-controller"),
         collection: CERTIFICATE_SIGNING_REQUESTS,
         objects: context.informers.of(&CERTIFICATE_SIGNING_REQUESTS),
-        lifetime: |request| plan::lifetime(&request.value()),
+        lifetime: |request| plan::lifetime(&plan::Aging::decode(request)),
         propagation: None,
     };
     expiry.start("csrcleaner");
@@ -89,17 +110,24 @@ impl Worker {
     }
 
     async fn approve(&self, key: &Key) -> Outcome {
-        let tree = self.informer.get("", &key.name).map(|object| object.value());
-        let open = tree.and_then(|tree| plan::pending(&tree).map(|csr| (tree, csr)));
-        let Some((mut tree, csr)) = open else {
+        let request =
+            self.informer.get("", &key.name).map(|object| WithTree::<SigningRequest>::from(object.value()));
+        let Some((csr, request)) = request.as_deref().and_then(plan::pending).zip(request) else {
             self.waiting.lock().remove(&key.name);
             return Ok(None);
         };
-        if let Some(node) = nodes::requesting_node(&tree).map(str::to_owned) {
+        let mut tree = request.tree.clone();
+        if let Some(node) = nodes::requesting_node(&request).map(str::to_owned) {
             // Recorded before the Node is read, so that no change of it is missed.
             let known = self.waiting.lock().insert(key.name.clone(), node.clone()).is_some();
             let object = self.nodes.get("", &node).map(NodeObject::new);
-            match nodes::approval(&tree, &csr, &node, object.as_ref(), &self.foreign_addresses(&csr, &node)) {
+            match nodes::approval(
+                &request,
+                &csr,
+                &node,
+                object.as_ref(),
+                &self.foreign_addresses(&csr, &node),
+            ) {
                 Ok(message) => {
                     plan::add_condition(&mut tree, "Approved", "AutoApproved", message);
                     return self.write(key, "approval", tree).await;
@@ -114,12 +142,12 @@ impl Worker {
                 Err(_) => {}
             }
             // An address also becomes free when another Node or a server gives it up.
-            return Ok(Some(plan::recheck_after(&tree, Timestamp::now())));
+            return Ok(Some(plan::recheck_after(&request, Timestamp::now())));
         }
-        for review in plan::reviews(&tree, &csr) {
+        for review in plan::reviews(&request, &csr) {
             if self.allowed(&tree, &review).await? {
-                let node = nodes::joining_node(&tree, &csr).and_then(|name| self.nodes.get("", name));
-                match node.and_then(|node| nodes::name_in_use(&tree, &NodeObject::new(node))) {
+                let node = nodes::joining_node(&request, &csr).and_then(|name| self.nodes.get("", name));
+                match node.and_then(|node| nodes::name_in_use(&request, &NodeObject::new(node))) {
                     Some((reason, message)) => plan::add_condition(&mut tree, "Denied", reason, &message),
                     None => plan::add_condition(&mut tree, "Approved", "AutoApproved", review.message),
                 }
@@ -139,9 +167,9 @@ impl Worker {
     /// the oldest one that is ready has it.
     fn foreign_addresses(&self, csr: &Request, node: &str) -> ForeignAddresses {
         let service = self.services.get("default", "kubernetes").map(ServiceObject::new);
-        let endpoints = self.endpoints.get("default", "kubernetes").map(|endpoints| endpoints.value());
-        let subsets = endpoints.as_ref().and_then(|endpoints| endpoints["subsets"].as_array());
-        let servers = subsets.into_iter().flatten().filter_map(|subset| subset["addresses"].as_array());
+        let endpoints =
+            self.endpoints.get("default", "kubernetes").map(|endpoints| Endpoints::decode(&endpoints));
+        let servers = endpoints.iter().flat_map(|all| &all.subsets).flat_map(|subset| &subset.addresses);
         let parse = |address: &str| address.parse().ok();
 
         let names = csr.dns.iter().map(|name| nodes::normalize(name));
@@ -162,7 +190,7 @@ impl Worker {
                 .flat_map(|service| &service.spec.cluster_ips)
                 .filter_map(|ip| parse(ip))
                 .collect(),
-            servers: servers.flatten().filter_map(|a| a["ip"].as_str()).filter_map(parse).collect(),
+            servers: servers.filter_map(|address| address.ip).collect(),
             server_names: self.authority.server_names().iter().map(|name| nodes::normalize(name)).collect(),
             nodes: owners.collect(),
         }
@@ -182,20 +210,19 @@ impl Worker {
         let body =
             json!({"apiVersion": "authorization.k8s.io/v1", "kind": "SubjectAccessReview", "spec": spec});
         let answer = self.client.create(&SUBJECT_ACCESS_REVIEWS, body, &WriteOptions::default()).await?;
-        Ok(answer.value()["status"]["allowed"] == true)
+        Ok(ReviewAnswer::decode(&answer).allowed)
     }
 
     async fn sign(&self, key: &Key) -> Outcome {
         let Some(object) = self.informer.get("", &key.name) else { return Ok(None) };
-        let mut tree = object.value();
-        let Some(csr) = plan::approved(&tree) else { return Ok(None) };
-        let usages = texts(&tree, "/spec/usages");
-        let signer = tree["spec"]["signerName"].as_str().unwrap_or_default();
-        match signers::judge(signer, &csr, &usages) {
+        let request = SigningRequest::decode(&object);
+        let Some(csr) = plan::approved(&request) else { return Ok(None) };
+        let (mut tree, usages) = (object.value(), usages(&request));
+        match signers::judge(&request.spec.signer_name, &csr, &usages) {
             None => return Ok(None),
             Some(Err(why)) => plan::add_condition(&mut tree, "Failed", "SignerValidationFailure", &why),
             Some(Ok(())) => {
-                let seconds = tree["spec"]["expirationSeconds"].as_i64();
+                let seconds = request.spec.expiration_seconds;
                 let pem = self.authority.certificate(&csr, &usages, seconds).map_err(Status::internal)?;
                 plan::put_certificate(&mut tree, &pem);
             }
@@ -209,7 +236,6 @@ impl Worker {
     }
 }
 
-/// Parses the PKCS #10 request.
-fn parse_request(tree: &Value) -> Option<Request> {
-    Request::from_base64(tree["spec"]["request"].as_str()?).ok()
+fn usages(request: &SigningRequest) -> Vec<&str> {
+    request.spec.usages.iter().map(Text::as_str).collect()
 }

@@ -1,12 +1,12 @@
 //! Node certificates that are approved automatically: the serving certificate of the agent and the client certificate of its DNS
 //! server; and which names a machine with a bootstrap token cannot have. Pure: no clock or I/O.
 
-use serde_json::Value;
+use super::usages;
 use skep_client::node_keys::{MACHINE_ID, SERVER_TOKENS, STILL_READY};
 use skep_object::certificates::{Request, signers};
-use skep_object::json::texts;
 use skep_object::well_known::CONTROL_PLANE;
 use skep_views::NodeObject;
+use skep_views::certificates::SigningRequest;
 use std::collections::HashMap;
 use std::net::IpAddr;
 
@@ -50,20 +50,24 @@ fn runs_server(node: &NodeObject) -> bool {
     node.meta().labels.contains_key(CONTROL_PLANE)
 }
 
+fn is_in_group(request: &SigningRequest, group: &str) -> bool {
+    request.spec.groups.iter().any(|own| own == group)
+}
+
 /// The node whose client certificate a machine requests with a bootstrap token.
-pub(super) fn joining_node<'a>(request: &Value, csr: &'a Request) -> Option<&'a str> {
-    let has_token = request["spec"]["username"].as_str()?.starts_with("system:bootstrap:");
+pub(super) fn joining_node<'a>(request: &SigningRequest, csr: &'a Request) -> Option<&'a str> {
+    let has_token = request.spec.username.starts_with("system:bootstrap:");
     csr.common_name.strip_prefix(USER).filter(|_| has_token)
 }
 
 /// Reason and message of the denial, if a bootstrap token must not give the identity of this existing Node. That of a server's machine
 /// includes certificates for the server's addresses, so it takes a token for servers.
-pub(super) fn name_in_use(request: &Value, node: &NodeObject) -> Option<(&'static str, String)> {
+pub(super) fn name_in_use(request: &SigningRequest, node: &NodeObject) -> Option<(&'static str, String)> {
     let name = &node.meta().name;
     let remedy = format!(
         "choose another name with --node-name, or delete that node with `kubectl delete node {name}`"
     );
-    if runs_server(node) && !texts(request, "/spec/groups").contains(&SERVER_TOKENS) {
+    if runs_server(node) && !is_in_group(request, SERVER_TOKENS) {
         let message =
             format!("node {name} is the machine of a server, and the token is not one for servers: {remedy}");
         return Some(("NodeOfServer", message));
@@ -71,7 +75,7 @@ pub(super) fn name_in_use(request: &Value, node: &NodeObject) -> Option<(&'stati
     if !node.is_ready() {
         return None;
     }
-    let machine = request["metadata"]["annotations"][MACHINE_ID].as_str().filter(|id| !id.is_empty());
+    let machine = request.metadata.annotations.get(MACHINE_ID).filter(|id| !id.is_empty());
     if machine.is_some_and(|id| node.status.machine_id != id) {
         return Some(("NodeNameInUse", format!("another machine is node {name} and is Ready: {remedy}")));
     }
@@ -90,24 +94,23 @@ pub(super) fn normalize(address: &str) -> String {
 }
 
 /// The requesting node, if this module decides about the request.
-pub(super) fn requesting_node(request: &Value) -> Option<&str> {
-    let signer = request["spec"]["signerName"].as_str().unwrap_or_default();
-    let ours = [signers::KUBELET_SERVING, signers::CLIENT].contains(&signer)
-        && texts(request, "/spec/groups").contains(&GROUP);
-    let node = request["spec"]["username"].as_str()?.strip_prefix(USER)?;
+pub(super) fn requesting_node(request: &SigningRequest) -> Option<&str> {
+    let signer = request.spec.signer_name.as_str();
+    let ours = [signers::KUBELET_SERVING, signers::CLIENT].contains(&signer) && is_in_group(request, GROUP);
+    let node = request.spec.username.strip_prefix(USER)?;
     (ours && !node.is_empty()).then_some(node)
 }
 
 /// The message of the approval, or why the request is not approved (yet). `object` is the Node of that name.
 pub(super) fn approval(
-    request: &Value,
+    request: &SigningRequest,
     csr: &Request,
     node: &str,
     object: Option<&NodeObject>,
     foreign: &ForeignAddresses,
 ) -> Result<&'static str, String> {
-    let signer = request["spec"]["signerName"].as_str().unwrap_or_default();
-    signers::judge(signer, csr, &texts(request, "/spec/usages"))
+    let signer = request.spec.signer_name.as_str();
+    signers::judge(signer, csr, &usages(request))
         .unwrap_or_else(|| Err(format!("unknown signer {signer}")))?;
     match signer {
         signers::KUBELET_SERVING => {
@@ -198,12 +201,15 @@ fn dns_client(csr: &Request, node: &str) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::decoded;
+    use crate::testing::{decoded, view};
+    use serde_json::Value;
     use serde_json::json;
 
-    fn request(signer: &str, user: &str, groups: Value, usage: &str) -> Value {
-        json!({"metadata": {"name": "c"}, "spec": {"signerName": signer, "username": user, "groups": groups,
-            "usages": ["digital signature", usage]}})
+    fn request(signer: &str, user: &str, groups: Value, usage: &str) -> SigningRequest {
+        view(
+            &json!({"metadata": {"name": "c"}, "spec": {"signerName": signer, "username": user, "groups": groups,
+            "usages": ["digital signature", usage]}}),
+        )
     }
 
     fn node(name: &str) -> Value {
@@ -356,7 +362,7 @@ mod tests {
             let node = json!({"metadata": {"name": "n1", "labels": labels}, "status": status});
             let request =
                 json!({"metadata": {"annotations": {MACHINE_ID: machine}}, "spec": {"groups": [group]}});
-            let denial = name_in_use(&request, &decoded(&node));
+            let denial = name_in_use(&view(&request), &decoded(&node));
             assert_eq!(denial.as_ref().map(|denial| denial.0), expected, "{node} {request}");
             assert!(denial.is_none_or(|denial| denial.1.contains("kubectl delete node n1")));
         }
@@ -378,7 +384,7 @@ mod tests {
             assert!(!may(&other), "{what}");
         }
         let mut serving = request.clone();
-        serving["spec"]["usages"] = json!(["server auth"]);
+        serving.spec.usages = ["server auth".into()].into();
         let own = csr("skep:dns:n1", &["skep:dns"], &[], &[]);
         assert!(approval(&serving, &own, "n1", None, &foreign()).is_err());
     }

@@ -2,13 +2,12 @@
 
 use super::ClusterDns;
 use crate::changes::Names;
-use crate::endpointslice::{Plan, Slice};
-use crate::objects::controller_reference;
+use crate::endpointslice::{Plan, Slice, updated};
+use crate::objects::{controller_reference, set_label};
 use serde_json::{Value, json};
 use skep_object::Object;
-use skep_object::json::{text, texts};
 use skep_object::well_known::{SERVICE_NAME, SLICE_MANAGED_BY, ZONE};
-use skep_views::View;
+use skep_views::{FromTree, Header, Service, Text, View};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
@@ -109,7 +108,7 @@ fn service(dns: &ClusterDns) -> Value {
 fn corrected(dns: &ClusterDns, present: &Value) -> Option<Value> {
     let mut tree = present.clone();
     for (key, value) in LABELS {
-        tree["metadata"]["labels"][key] = value.into();
+        set_label(&mut tree, key, value);
     }
     tree["spec"]["internalTrafficPolicy"] = "Local".into();
     let wanted = service_ports(dns);
@@ -130,8 +129,8 @@ pub(super) fn plan(dns: &ClusterDns, present: Option<&Value>, slices: &[Slice], 
         out.service = ServiceAction::Create(service(dns));
         return out;
     };
-    let selects = present.pointer("/spec/selector").and_then(Value::as_object).is_some_and(|s| !s.is_empty());
-    if selects {
+    let Service { spec, .. } = Service::from_tree(present);
+    if spec.selector.is_some_and(|labels| !labels.is_empty()) {
         out.warning = Some(format!(
             "the Service {NAMESPACE}/{NAME} has a selector and is not managed: start skep-server with --cluster-dns= to keep it, or \
              delete it to have it recreated"
@@ -142,7 +141,7 @@ pub(super) fn plan(dns: &ClusterDns, present: Option<&Value>, slices: &[Slice], 
     if let Some(tree) = corrected(dns, present) {
         out.service = ServiceAction::Update(tree);
     }
-    let address = present["spec"]["clusterIP"].as_str().unwrap_or_default();
+    let address = spec.cluster_ip.as_str();
     if address != dns.address.to_string() {
         out.warning = Some(format!(
             "the Service {NAMESPACE}/{NAME} has the cluster IP {address} instead of {}: delete it to have it recreated, since a \
@@ -150,15 +149,16 @@ pub(super) fn plan(dns: &ClusterDns, present: Option<&Value>, slices: &[Slice], 
             dns.address
         ));
     }
-    let mut families = texts(present, "/spec/ipFamilies");
+    let mut families: Vec<&str> = spec.ip_families.iter().map(Text::as_str).collect();
     if families.is_empty() {
         families.push(if dns.address.is_ipv4() { "IPv4" } else { "IPv6" });
     }
     let foreign = slices.iter().filter(|s| !families.iter().any(|family| s.tree["addressType"] == *family));
     out.slices.delete.extend(foreign.map(|slice| slice.name.clone()));
+    let uid = Header::from_tree(present).metadata.uid;
     for family in families {
         let of_family: Vec<&Slice> = slices.iter().filter(|s| s.tree["addressType"] == family).collect();
-        distribute(dns, present, family, &of_family, nodes, &mut out.slices);
+        distribute(dns, &uid, family, &of_family, nodes, &mut out.slices);
     }
     out
 }
@@ -166,7 +166,7 @@ pub(super) fn plan(dns: &ClusterDns, present: Option<&Value>, slices: &[Slice], 
 /// Keeps endpoints in their slices, and fills existing slices before creating new ones.
 fn distribute(
     dns: &ClusterDns,
-    service: &Value,
+    service_uid: &str,
     family: &str,
     slices: &[&Slice],
     nodes: Nodes<'_>,
@@ -194,32 +194,24 @@ fn distribute(
             out.delete.push(old.name.clone());
             continue;
         }
-        let new = slice(dns, service, family, endpoints);
+        let new = slice(dns, service_uid, family, endpoints);
         let same = ["endpoints", "ports"].iter().all(|key| old.tree[*key] == new[*key])
             && ["labels", "ownerReferences"].iter().all(|k| old.tree["metadata"][*k] == new["metadata"][*k]);
         if !same {
-            let mut tree = old.tree.clone();
-            for key in ["endpoints", "ports"] {
-                tree[key] = new[key].clone();
-            }
-            for key in ["labels", "ownerReferences"] {
-                tree["metadata"][key] = new["metadata"][key].clone();
-            }
-            out.update.push((old.name.clone(), tree));
+            out.update.push((old.name.clone(), updated(&old.tree, &new, &["labels", "ownerReferences"])));
         }
     }
-    out.create.extend(missing.chunks(MAX).map(|chunk| slice(dns, service, family, chunk.to_vec())));
+    out.create.extend(missing.chunks(MAX).map(|chunk| slice(dns, service_uid, family, chunk.to_vec())));
 }
 
-fn slice(dns: &ClusterDns, service: &Value, family: &str, endpoints: Vec<Value>) -> Value {
+fn slice(dns: &ClusterDns, service_uid: &str, family: &str, endpoints: Vec<Value>) -> Value {
     let mut labels: BTreeMap<&str, &str> = LABELS.into();
     labels.extend([(SERVICE_NAME, NAME), (SLICE_MANAGED_BY, MANAGED_BY)]);
-    let uid = text(service, "/metadata/uid");
     json!({
         "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice",
         "metadata": {
             "generateName": format!("{NAME}-"), "namespace": NAMESPACE, "labels": labels,
-            "ownerReferences": [controller_reference("v1", "Service", NAME, uid)],
+            "ownerReferences": [controller_reference("v1", "Service", NAME, service_uid)],
         },
         "addressType": family,
         "ports": [

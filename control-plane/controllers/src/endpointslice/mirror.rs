@@ -1,11 +1,12 @@
 //! Mirroring of Endpoints to EndpointSlices, from the Endpoints and the existing slices. Pure: no clock or I/O.
 
-use super::plan::{Group, Plan, Slice, group_of, identity, same_list};
+use super::plan::{Group, Plan, Slice, group_of, identity, same_list, updated};
 use crate::objects::controller_reference;
 use crate::subsets::{MAX, read, repack};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use skep_object::well_known;
 use skep_object::well_known::{SERVICE_NAME, SKIP_MIRROR, SLICE_MANAGED_BY};
+use skep_views::{FromTree, Header, TextMap};
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 
@@ -26,8 +27,8 @@ pub(super) struct Mirror {
 
 /// Whether Endpoints are mirrored: not if they are a leader election lock or have the label that disables it.
 pub(super) fn should_mirror(endpoints: &Value) -> bool {
-    let meta = &endpoints["metadata"];
-    meta["labels"][SKIP_MIRROR] != "true" && meta["annotations"].get(LEADER).is_none()
+    let meta = Header::from_tree(endpoints).metadata;
+    meta.labels.get(SKIP_MIRROR) != Some("true") && meta.annotations.get(LEADER).is_none()
 }
 
 /// Computes the slices: one for each subset and family.
@@ -68,7 +69,10 @@ pub(super) fn mirror(endpoints: &Value, slices: &[Slice]) -> Mirror {
         match existing.next() {
             None => out.plan.create.push(new),
             Some(old) if same(&old.tree, &new) => {}
-            Some(old) => out.plan.update.push((old.name.clone(), changed(&old.tree, &new))),
+            Some(old) => {
+                let tree = updated(&old.tree, &new, &["labels", "annotations", "ownerReferences"]);
+                out.plan.update.push((old.name.clone(), tree));
+            }
         }
         out.plan.delete.extend(existing.map(|slice| slice.name.clone()));
     }
@@ -99,20 +103,17 @@ fn endpoint(address: &Value, ready: bool) -> Option<(&'static str, Value)> {
 }
 
 fn slice(endpoints: &Value, (family, ports): &Group, addresses: Vec<Value>) -> Value {
-    let meta = &endpoints["metadata"];
-    let text = |key: &str| meta[key].as_str().unwrap_or_default();
-    let map = |key: &str| meta[key].as_object().cloned().unwrap_or_default();
-    let mut labels = map("labels");
-    labels.insert(SERVICE_NAME.into(), text("name").into());
-    labels.insert(SLICE_MANAGED_BY.into(), MANAGED_BY.into());
-    let annotations: Map<String, Value> =
-        map("annotations").into_iter().filter(|(key, _)| !OWN_ANNOTATIONS.contains(&key.as_str())).collect();
+    let meta = Header::from_tree(endpoints).metadata;
+    let own = [(SERVICE_NAME, &*meta.name), (SLICE_MANAGED_BY, MANAGED_BY)];
+    let labels: BTreeMap<&str, &str> = meta.labels.iter().chain(own).collect();
+    let annotations: TextMap =
+        meta.annotations.iter().filter(|(key, _)| !OWN_ANNOTATIONS.contains(key)).collect();
     json!({
         "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice",
         "metadata": {
-            "generateName": format!("{}-", text("name")), "namespace": text("namespace"),
+            "generateName": format!("{}-", meta.name), "namespace": meta.namespace,
             "labels": labels, "annotations": annotations,
-            "ownerReferences": [controller_reference("v1", "Endpoints", text("name"), text("uid"))],
+            "ownerReferences": [controller_reference("v1", "Endpoints", &meta.name, &meta.uid)],
         },
         "addressType": family,
         "ports": serde_json::from_str::<Value>(ports).unwrap_or_default(),
@@ -126,26 +127,13 @@ fn same(old: &Value, new: &Value) -> bool {
         let all = tree["endpoints"].as_array().into_iter().flatten();
         all.map(|endpoint| (identity(endpoint), endpoint.clone())).collect()
     };
-    let empty = |v: &Value| v.is_null() || v.as_object().is_some_and(Map::is_empty);
-    let annotations = |tree: &Value| Some(tree["metadata"]["annotations"].clone()).filter(|v| !empty(v));
-    let owner = |tree: &Value| tree["metadata"]["ownerReferences"][0]["uid"].clone();
+    let metadata = |tree: &Value| {
+        let meta = Header::from_tree(tree).metadata;
+        (meta.labels, meta.annotations, meta.owner_references.first().map(|owner| owner.uid.clone()))
+    };
     addresses(old) == addresses(new)
         && same_list(&old["ports"], &new["ports"])
-        && old["metadata"]["labels"] == new["metadata"]["labels"]
-        && annotations(old) == annotations(new)
-        && owner(old) == owner(new)
-}
-
-/// The old object with the managed fields of the new one.
-fn changed(old: &Value, new: &Value) -> Value {
-    let mut out = old.clone();
-    for key in ["endpoints", "ports"] {
-        out[key] = new[key].clone();
-    }
-    for key in ["labels", "annotations", "ownerReferences"] {
-        out["metadata"][key] = new["metadata"][key].clone();
-    }
-    out
+        && metadata(old) == metadata(new)
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use crate::selectors::Selectors;
 use crate::trigger_times::TriggerTimes;
 use parking_lot::Mutex;
 use plan::{Desired, MANAGED_BY, Zones, desired_endpoints, keep_unchanged, plan, waits_for_node};
-pub(crate) use plan::{Plan, Slice};
+pub(crate) use plan::{Plan, Slice, updated};
 use scope::is_managed_by;
 pub(crate) use scope::{Revisions, Scope};
 use skep_client::{Change, Client, Informer, Recorder, Reference};

@@ -225,6 +225,18 @@ pub(super) fn group_of(slice: &Value) -> Group {
     (family, Value::from(ports).to_string())
 }
 
+/// The old slice with the endpoints and ports of the new one, and with these fields of its metadata.
+pub(crate) fn updated(old: &Value, new: &Value, metadata: &[&str]) -> Value {
+    let mut out = old.clone();
+    for key in ["endpoints", "ports"] {
+        out[key] = new[key].clone();
+    }
+    for key in metadata {
+        out["metadata"][key] = new["metadata"][key].clone();
+    }
+    out
+}
+
 /// Whether two lists are equal; absent and null lists are empty.
 pub(super) fn same_list(a: &Value, b: &Value) -> bool {
     let empty = |v: &Value| v.is_null() || v.as_array().is_some_and(Vec::is_empty);

@@ -1,17 +1,17 @@
 //! The fields that the plan needs of Services, nodes and EndpointSlices.
 
-use super::request::{Request, family};
+use super::request::{Fields, Request, family};
 use crate::runtime::Key;
 use serde_json::Value;
 use skep_object::Object;
-use skep_object::json::{list, text, texts};
 use skep_object::load_balancer::{NodePorts, port_name, ports_of, read_ports, uses_default};
 use skep_object::well_known::EXCLUDE_FROM_LOAD_BALANCERS;
 pub(super) use skep_pools::POOL_MANAGER;
 use skep_pools::Pool;
 use skep_routes::control::POOLS_ONLY;
 use skep_views::endpoints::Endpoint;
-use skep_views::{ConditionStatus, EndpointSlice, View};
+use skep_views::service::{Port, TrafficPolicy};
+use skep_views::{ConditionStatus, EndpointSlice, FromTree, View};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -59,35 +59,30 @@ pub(super) struct Service {
 
 impl Service {
     pub(super) fn read(object: &Value) -> Self {
-        let node_port = |port: &Value| {
-            let number = port["nodePort"].as_u64().filter(|number| *number != 0)?;
-            Some(port_name(number, port["protocol"].as_str().unwrap_or("TCP")))
-        };
-        let health = object.pointer("/spec/healthCheckNodePort").and_then(Value::as_u64);
-        let health = health.filter(|number| *number != 0).map(|number| port_name(number, "TCP"));
-        let families = list(object, "/spec/ipFamilies").iter().filter_map(Value::as_str).map(str::to_owned);
-        let (request, needs_pool) =
-            (Request::read(object), text(object, "/spec/loadBalancerClass") == POOLS_ONLY);
+        let fields = Fields::from_tree(object);
+        let Fields { metadata, spec, .. } = &fields;
+        let on_nodes = |number: u64, protocol: &str| (number != 0).then(|| port_name(number, protocol));
+        let node_port = |port: &Port| on_nodes(port.node_port?.try_into().ok()?, port.protocol());
+        let health = on_nodes(spec.health_check_node_port, "TCP");
+        let (request, needs_pool) = (Request::read(&fields), spec.class == POOLS_ONLY);
         // Beside a private address that it requests, such a Service must not get a public one of the other family.
         let is_wanted = |own: &String| {
             !needs_pool
                 || request.addresses.is_empty()
                 || request.addresses.iter().any(|ip| family(*ip) == own)
         };
-        let ingress = ingress(object);
-        let external = texts(object, "/spec/externalIPs").into_iter().filter_map(|ip| ip.parse().ok());
-        let foreign = written_addresses(object).filter(|_| ingress == Ingress::Foreign);
+        let ingress = ingress(&fields);
+        let foreign = written_addresses(&fields).filter(|_| ingress == Ingress::Foreign);
         Service {
-            created: text(object, "/metadata/creationTimestamp").to_owned(),
+            created: metadata.creation_timestamp.clone(),
             needs_pool,
-            is_balanced: (needs_pool || uses_default(object))
-                && object.pointer("/metadata/deletionTimestamp").is_none(),
-            is_local: text(object, "/spec/externalTrafficPolicy") == "Local",
-            families: families.filter(is_wanted).collect(),
+            is_balanced: (needs_pool || uses_default(object)) && metadata.deletion_timestamp.is_none(),
+            is_local: spec.external_traffic_policy == TrafficPolicy::Local,
+            families: spec.ip_families.iter().filter(|own| is_wanted(own)).cloned().collect(),
             ports: ports_of(object),
-            node_ports: list(object, "/spec/ports").iter().filter_map(node_port).chain(health).collect(),
+            node_ports: spec.ports.iter().filter_map(node_port).chain(health).collect(),
             request,
-            other_addresses: external.chain(foreign).collect(),
+            other_addresses: spec.external_ips.iter().copied().chain(foreign).collect(),
             promised: Vec::new(),
             ingress,
         }
@@ -136,26 +131,22 @@ impl Service {
     }
 }
 
-fn ingress(object: &Value) -> Ingress {
-    if list(object, "/status/loadBalancer/ingress").is_empty() {
+fn ingress(service: &Fields) -> Ingress {
+    if service.ingress.is_empty() {
         return Ingress::None;
     }
-    let owns = |entry: &&Value| entry.pointer("/fieldsV1/f:status/f:loadBalancer/f:ingress").is_some();
-    let mut owners: Vec<&str> = list(object, "/metadata/managedFields")
-        .iter()
-        .filter(owns)
-        .map(|entry| text(entry, "/manager"))
-        .collect();
+    let owners = service.metadata.managed_fields.iter().filter(|manager| manager.owns_ingress.is_some());
+    let mut owners: Vec<&str> = owners.map(|manager| manager.name.as_str()).collect();
     owners.dedup();
     match owners[..] {
-        [MANAGER] => Ingress::Own(written_addresses(object).collect()),
-        [POOL_MANAGER] => Ingress::Pool(written_addresses(object).collect()),
+        [MANAGER] => Ingress::Own(written_addresses(service).collect()),
+        [POOL_MANAGER] => Ingress::Pool(written_addresses(service).collect()),
         _ => Ingress::Foreign,
     }
 }
 
-fn written_addresses(object: &Value) -> impl Iterator<Item = IpAddr> {
-    list(object, "/status/loadBalancer/ingress").iter().filter_map(|entry| entry["ip"].as_str()?.parse().ok())
+fn written_addresses(service: &Fields) -> impl Iterator<Item = IpAddr> {
+    service.ingress.iter().filter_map(|entry| entry.ip.parse().ok())
 }
 
 /// A node whose addresses Services may have.

@@ -7,15 +7,17 @@ mod plan;
 #[cfg(test)]
 mod tests;
 
+use crate::objects::WithTree;
 use crate::runtime::{Key, Outcome, Queue, concerns, enqueue, work};
 use crate::{Context, ManagedResource};
 use futures::{StreamExt, TryStreamExt};
 use jiff::Timestamp;
+use plan::Migration;
 use serde_json::{Value, json};
 use skep_client::{Client, ClientExt, Collection, ListOptions, Patch, WriteOptions};
-use skep_object::json::text;
 use skep_object::{GroupResource, Object, Status};
 use skep_views::collections::{CUSTOM_RESOURCE_DEFINITIONS, STORAGE_VERSION_MIGRATIONS};
+use skep_views::{FromTree, View};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -60,9 +62,9 @@ pub(crate) fn start(context: &Context) {
         enqueue(&migrations, &queue, |change| {
             // The controller's own reports of errors must not end its backoff.
             let state =
-                |migration: &Object| (migration.meta().uid.clone(), plan::has_ended(&migration.value()));
+                |migration: &Object| (migration.meta().uid.clone(), Migration::decode(migration).has_ended());
             let versions = change.old.iter().chain(&change.new).filter(|_| concerns(change, state));
-            versions.map(|migration| key_of(&migration.value())).collect()
+            versions.map(|migration| key_of(&Migration::decode(migration))).collect()
         });
         work("storage-version-migrator", &queue, 2, move |key| {
             // The informer stops with its last clone.
@@ -73,9 +75,8 @@ pub(crate) fn start(context: &Context) {
     });
 }
 
-fn key_of(migration: &Value) -> Key {
-    let (group, resource) = plan::resource(migration);
-    Key::new(group, resource)
+fn key_of(migration: &Migration) -> Key {
+    Key::new(&migration.resource.group, &migration.resource.plural)
 }
 
 /// The name of a resource in messages, which is also that of its definition.
@@ -89,8 +90,8 @@ impl Controller {
             // The migration may have been deleted while it ran.
             return self.end_definition(key, false).await.map(|()| None);
         };
-        if !plan::is_running(&migration) {
-            migration = self.write(plan::running(&migration, None, Timestamp::now())).await?;
+        if !migration.is_running() {
+            migration = self.write(plan::running(&migration.tree, None, Timestamp::now())).await?;
         }
         let failure = match self.migrate(key, &mut migration).await {
             Ok(Progress::Succeeded) => None,
@@ -109,19 +110,22 @@ impl Controller {
         };
         // First the definition, so that its stored versions are up to date when a client sees the success.
         self.end_definition(key, failure.is_none()).await?;
-        self.write(plan::ended(&migration, failure.as_deref(), Timestamp::now())).await?;
+        self.write(plan::ended(&migration.tree, failure.as_deref(), Timestamp::now())).await?;
         Ok(None)
     }
 
     /// The migration of a resource to work on. Asks the API server, since the informer may not have seen the last write.
-    async fn current(&self, key: &Key) -> Result<Option<Value>, Status> {
+    async fn current(&self, key: &Key) -> Result<Option<WithTree<Migration>>, Status> {
         let all = self.client.list(&STORAGE_VERSION_MIGRATIONS, &ListOptions::default()).await?.items;
-        Ok(plan::current(all.iter().map(|one| one.value()).filter(|one| key_of(one) == *key)))
+        Ok(plan::current(
+            all.iter().map(|one| WithTree::<Migration>::from(one.value())).filter(|one| key_of(one) == *key),
+        ))
     }
 
-    async fn write(&self, migration: Value) -> Result<Value, Status> {
-        let target = STORAGE_VERSION_MIGRATIONS.object(text(&migration, "/metadata/name")).sub("status");
-        Ok(self.client.update(&target, migration, &WriteOptions::default()).await?.value())
+    async fn write(&self, migration: Value) -> Result<WithTree<Migration>, Status> {
+        let name = Migration::from_tree(&migration).metadata.name;
+        let target = STORAGE_VERSION_MIGRATIONS.object(&*name).sub("status");
+        Ok(self.client.update(&target, migration, &WriteOptions::default()).await?.value().into())
     }
 
     fn collection(&self, key: &Key) -> Option<Collection> {
@@ -134,17 +138,17 @@ impl Controller {
     }
 
     /// Names the error after which the migration is tried again.
-    async fn report(&self, migration: &Value, error: &str) -> Result<(), Status> {
-        let reported = plan::running(migration, Some(error), Timestamp::now());
-        if reported != *migration {
+    async fn report(&self, migration: &WithTree<Migration>, error: &str) -> Result<(), Status> {
+        let reported = plan::running(&migration.tree, Some(error), Timestamp::now());
+        if reported != migration.tree {
             self.write(reported).await?;
         }
         Ok(())
     }
 
-    async fn migrate(&self, key: &Key, migration: &mut Value) -> Result<Progress, Status> {
+    async fn migrate(&self, key: &Key, migration: &mut WithTree<Migration>) -> Result<Progress, Status> {
         let Some(collection) = self.collection(key) else {
-            if plan::may_wait(migration, Timestamp::now()) {
+            if migration.may_wait(Timestamp::now()) {
                 return Ok(Progress::Waiting);
             }
             return Ok(Progress::Failed(format!(
@@ -157,7 +161,7 @@ impl Controller {
         if let Some(definition) = &definition {
             self.await_served(definition).await?;
         }
-        let checkpoint = match plan::checkpoint(migration) {
+        let checkpoint = match migration.checkpoint() {
             Some(checkpoint) => checkpoint,
             None => self.begin(&collection, definition.as_deref(), migration).await?,
         };
@@ -184,16 +188,16 @@ impl Controller {
         &self,
         collection: &Collection,
         definition: Option<&Object>,
-        migration: &mut Value,
+        migration: &mut WithTree<Migration>,
     ) -> Result<u64, Status> {
         if let Some(definition) = definition {
-            let name = text(migration, "/metadata/name");
+            let name = &migration.metadata.name;
             let patch = plan::definition_begun(definition.value(), name, Timestamp::now());
             self.patch_definition(definition, patch).await?;
         }
         let one = ListOptions { limit: 1, ..ListOptions::default() };
         let checkpoint = self.client.list(collection, &one).await?.revision;
-        let mut recorded = migration.clone();
+        let mut recorded = migration.tree.clone();
         recorded["status"]["resourceVersion"] = checkpoint.to_string().into();
         *migration = self.write(recorded).await?;
         Ok(checkpoint)
@@ -204,13 +208,13 @@ impl Controller {
         key: &Key,
         collection: &Collection,
         checkpoint: u64,
-        migration: &mut Value,
+        migration: &mut WithTree<Migration>,
     ) -> Result<Progress, Status> {
         for page in self.written_until(collection, checkpoint).await?.chunks(PAGE) {
             let writes: Vec<_> = page.iter().map(|object| self.rewrite(collection, object)).collect();
             futures::stream::iter(writes).buffer_unordered(CONCURRENT_WRITES).try_collect::<()>().await?;
             match self.current(key).await? {
-                Some(now) if now["metadata"]["uid"] == migration["metadata"]["uid"] => *migration = now,
+                Some(now) if now.metadata.uid == migration.metadata.uid => *migration = now,
                 _ => return Ok(Progress::Cancelled),
             }
         }

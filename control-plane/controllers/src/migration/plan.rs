@@ -1,11 +1,11 @@
 //! Which migration runs, and what its status and that of a CustomResourceDefinition say.
 
-use crate::objects::set_condition;
+use crate::objects::{Reported, WithTree, set_condition};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 use skep_object::Status;
-use skep_object::conditions::{self, Condition, is_true};
-use skep_object::json::{list, text};
+use skep_object::conditions::Condition;
+use skep_views::{ConditionStatus, FromTree, Header, ObjectMeta, Text, views};
 
 const RUNNING: &str = "Running";
 const SUCCEEDED: &str = "Succeeded";
@@ -15,41 +15,69 @@ const MIGRATING: &str = "StorageMigrating";
 /// How long a migration waits for an unknown resource, whose definition may have been created with it.
 const GRACE: SignedDuration = SignedDuration::from_mins(1);
 
-/// The group and the plural name of a migration's resource.
-pub(super) fn resource(migration: &Value) -> (&str, &str) {
-    (text(migration, "/spec/resource/group"), text(migration, "/spec/resource/resource"))
+views! {
+    /// A StorageVersionMigration.
+    pub(super) struct Migration: View {
+        metadata: ObjectMeta = "metadata",
+        resource: Resource = "spec" / "resource",
+        status: MigrationStatus = "status",
+    }
+
+    pub(super) struct Resource {
+        group: Text = "group",
+        plural: Text = "resource",
+    }
+
+    pub(super) struct MigrationStatus {
+        conditions: Box<[Reported]> = "conditions",
+        resource_version: Text = "resourceVersion",
+    }
+
+    /// A CustomResourceDefinition.
+    struct Definition {
+        generation: Option<i64> = "metadata" / "generation",
+        versions: Box<[Version]> = "spec" / "versions",
+        conditions: Box<[Reported]> = "status" / "conditions",
+    }
+
+    struct Version {
+        name: Text = "name",
+        storage: bool = "storage",
+    }
 }
 
-pub(super) fn has_ended(migration: &Value) -> bool {
-    is_true(migration, SUCCEEDED) || is_true(migration, FAILED)
-}
+impl Migration {
+    fn is(&self, kind: &str) -> bool {
+        self.status.conditions.iter().any(|one| one.kind == kind && one.status == ConditionStatus::True)
+    }
 
-pub(super) fn is_running(migration: &Value) -> bool {
-    is_true(migration, RUNNING)
-}
+    pub(super) fn has_ended(&self) -> bool {
+        self.is(SUCCEEDED) || self.is(FAILED)
+    }
 
-/// The revision after which all objects were written in the current storage version; none if it is not recorded yet.
-pub(super) fn checkpoint(migration: &Value) -> Option<u64> {
-    text(migration, "/status/resourceVersion").parse().ok()
+    pub(super) fn is_running(&self) -> bool {
+        self.is(RUNNING)
+    }
+
+    /// The revision after which all objects were written in the current storage version; none if it is not recorded yet.
+    pub(super) fn checkpoint(&self) -> Option<u64> {
+        self.status.resource_version.parse().ok()
+    }
+
+    /// Whether it still waits for its resource to be served.
+    pub(super) fn may_wait(&self, now: Timestamp) -> bool {
+        self.metadata.creation_timestamp.is_some_and(|created| now.duration_since(created) < GRACE)
+    }
 }
 
 /// Of the migrations of one resource, the one to work on: the running one, or else the oldest that has not ended.
-pub(super) fn current(migrations: impl Iterator<Item = Value>) -> Option<Value> {
-    let order = |migration: &Value| {
-        let metadata = ["/metadata/creationTimestamp", "/metadata/name"];
-        (!is_running(migration), metadata.map(|path| text(migration, path).to_owned()))
-    };
-    migrations.filter(|migration| !has_ended(migration)).min_by_key(order)
-}
-
-/// Whether a migration still waits for its resource to be served.
-pub(super) fn may_wait(migration: &Value, now: Timestamp) -> bool {
-    let created = text(migration, "/metadata/creationTimestamp").parse();
-    created.is_ok_and(|created| now.duration_since(created) < GRACE)
+pub(super) fn current(migrations: impl Iterator<Item = WithTree<Migration>>) -> Option<WithTree<Migration>> {
+    let open = migrations.filter(|migration| !migration.has_ended());
+    open.min_by_key(|one| (!one.is_running(), one.metadata.creation_timestamp, one.metadata.name.clone()))
 }
 
 fn set(object: &mut Value, [kind, status, reason]: [&'static str; 3], message: String, now: Timestamp) {
-    let generation = object["metadata"]["generation"].as_i64().unwrap_or(0);
+    let generation = Header::from_tree(object).metadata.generation.unwrap_or(0);
     set_condition(object, &Condition { kind, status, reason, message }, generation, now);
 }
 
@@ -96,12 +124,13 @@ pub(super) fn definition_begun(mut definition: Value, migration: &str, now: Time
 /// The patch of a definition after a migration; none if it is not being migrated. The former storage versions are removed only after a
 /// success, and only if the storage version cannot have changed meanwhile.
 pub(super) fn definition_ended(mut definition: Value, is_success: bool, now: Timestamp) -> Option<Value> {
-    let begun = conditions::find(&definition, MIGRATING).filter(|begun| begun["status"] == "True")?;
-    let is_unchanged = begun["observedGeneration"] == definition["metadata"]["generation"];
+    let Definition { generation, versions, conditions } = Definition::from_tree(&definition);
+    let begun = conditions.iter().find(|one| one.kind == MIGRATING && one.status == ConditionStatus::True)?;
+    let is_unchanged = begun.observed_generation == generation;
     let (reason, message) = match (is_success, is_unchanged) {
         (true, true) => {
-            let storage = list(&definition, "/spec/versions").iter().filter(|one| one["storage"] == true);
-            definition["status"]["storedVersions"] = storage.map(|one| one["name"].clone()).collect();
+            let storage = versions.iter().filter(|one| one.storage);
+            definition["status"]["storedVersions"] = storage.map(|one| one.name.as_str()).collect();
             ("MigrationSucceeded", "The migration has succeeded and the stored versions have been updated")
         }
         (true, false) => (
@@ -123,6 +152,7 @@ pub(super) fn is_temporary(status: &Status) -> bool {
 mod tests {
     use super::*;
     use skep_object::GroupResource;
+    use skep_object::json::text;
 
     fn at(time: &str) -> Timestamp {
         format!("2026-05-01T{time}Z").parse().unwrap()
@@ -135,14 +165,14 @@ mod tests {
     #[test]
     fn migrations_of_a_resource_run_one_after_another_by_age() {
         let name = |all: &[&Value]| {
-            current(all.iter().map(|one| (*one).clone())).map(|one| text(&one, "/metadata/name").to_owned())
+            current(all.iter().map(|one| (*one).clone().into())).map(|one| one.metadata.name.to_string())
         };
         let (old, new, now) = (migration("b", "12:00:00"), migration("a", "12:00:01"), at("12:01:00"));
         assert_eq!(name(&[&new, &old]).unwrap(), "b");
         assert_eq!(name(&[&old, &running(&new, None, now)]).unwrap(), "a");
         assert_eq!(name(&[&ended(&old, None, now), &new]).unwrap(), "a");
         assert_eq!(name(&[&ended(&old, None, now), &ended(&new, Some("why"), now)]), None);
-        assert!(may_wait(&new, now) && !may_wait(&old, now));
+        assert!(Migration::from_tree(&new).may_wait(now) && !Migration::from_tree(&old).may_wait(now));
     }
 
     #[test]

@@ -5,6 +5,7 @@ use crate::testing::Api;
 use skep_client::ObjectList;
 use skep_memory_api::Script;
 use skep_object::conditions::{find, is_true};
+use skep_object::json::text;
 use skep_object::{GroupVersionKind, Reason};
 
 const MIGRATIONS: &str = "storageversionmigrations";
@@ -73,7 +74,7 @@ async fn another_leader_continues_with_the_objects_that_are_left() {
     let first = controller(&api);
     assert!(tokio::time::timeout(Duration::from_secs(1), first.reconcile(&key())).await.is_err());
     assert_eq!(definition(&api), json!([["v1", "v2"], "MigrationRunning"]));
-    let checkpoint = plan::checkpoint(&api.named(MIGRATIONS, "m").value()).unwrap();
+    let checkpoint = Migration::decode(&api.named(MIGRATIONS, "m")).checkpoint().unwrap();
     let written = api.named("widgets", "a").revision();
     assert!(written > checkpoint && api.named("widgets", "b").revision() <= checkpoint);
 
@@ -82,7 +83,7 @@ async fn another_leader_continues_with_the_objects_that_are_left() {
     controller(&api).reconcile(&key()).await.unwrap();
     assert_eq!(api.named("widgets", "a").revision(), written, "it is not written twice");
     let migration = api.named(MIGRATIONS, "m").value();
-    assert!(is_true(&migration, "Succeeded") && !plan::is_running(&migration));
+    assert!(is_true(&migration, "Succeeded") && !Migration::from_tree(&migration).is_running());
     assert_eq!(definition(&api), json!([["v2"], "MigrationSucceeded"]));
 }
 

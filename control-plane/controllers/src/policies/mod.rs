@@ -8,6 +8,7 @@ use crate::reconcile::{ignore_missing, work_with};
 use crate::runtime::{self, Key, Outcome, Queue};
 use serde_json::Value;
 use skep_client::{Client, Informer, Patch, WriteOptions};
+use skep_views::View;
 use skep_views::collections::VALIDATING_ADMISSION_POLICIES;
 use std::fmt;
 use std::sync::Arc;
@@ -45,12 +46,12 @@ struct Controller {
 
 impl Controller {
     async fn reconcile(&self, key: &Key) -> Outcome {
-        let Some(policy) = self.policies.get("", &key.name) else { return Ok(None) };
-        let policy = policy.value();
+        let Some(object) = self.policies.get("", &key.name) else { return Ok(None) };
+        let policy = plan::Policy::decode(&object);
         if plan::is_checked(&policy) {
             return Ok(None);
         }
-        let patch = Patch::Apply(plan::with_warnings(&policy, (self.checker.0)(&policy)));
+        let patch = Patch::Apply(plan::with_warnings(&policy, (self.checker.0)(&object.value())));
         let target = VALIDATING_ADMISSION_POLICIES.object(&*key.name).sub("status");
         let options =
             WriteOptions { field_manager: Some(MANAGER.into()), force: true, ..WriteOptions::default() };

@@ -2,7 +2,7 @@
 //! ResourceSlices and from DeviceTaintRules, whose status shows the progress.
 
 use super::rules::{self, Impact};
-use super::taints::{DeviceTaints, eviction_by, has_devices_of, published, selected};
+use super::taints::{Claim, DeviceTaints, ResourceSlice, eviction_by, has_devices_of, published, selected};
 use super::{claims_of, has_claims, plan};
 use crate::Context;
 use crate::nodes::eviction::evict;
@@ -10,10 +10,7 @@ use crate::reconcile::work_with;
 use crate::runtime::{Key, Outcome, Queue, concerns, enqueue, enqueue_objects, work};
 use jiff::Timestamp;
 use parking_lot::Mutex;
-use serde_json::Value;
 use skep_client::{Change, Client, Informer, Recorder, Reference, WriteOptions};
-use skep_object::device_claims::users;
-use skep_object::json::text;
 use skep_object::{Object, Status};
 use skep_views::collections::{DEVICE_TAINT_RULES, RESOURCE_CLAIMS, RESOURCE_SLICES};
 use skep_views::{DeviceTaintRule, Pod, View};
@@ -50,10 +47,12 @@ struct Controller {
 impl Controller {
     /// The claims with devices of a pool whose taints have changed.
     fn slice_changed(&self, change: &Change) -> Vec<Key> {
-        let Some(slice) = change.latest().map(|slice| slice.value()) else { return Vec::new() };
+        let Some(slice) = change.latest().map(|slice| ResourceSlice::decode(slice)) else {
+            return Vec::new();
+        };
         let changed = self.taints.lock().apply(&slice, change.new.is_none());
         let Some(pool) = changed else { return Vec::new() };
-        let affected = self.claims.filter(|claim| has_devices_of(&claim.value(), &pool));
+        let affected = self.claims.filter(|claim| has_devices_of(&Claim::decode(claim), &pool));
         affected.iter().map(|claim| Key::of(claim)).collect()
     }
 
@@ -65,12 +64,12 @@ impl Controller {
         }
         let changed = self.taints.lock().apply_rule(name, change.new.as_deref().map(DeviceTaintRule::of));
         let Some(rule) = changed else { return Vec::new() };
-        let affected = self.claims.filter(|claim| eviction_by(&rule, &claim.value()).is_some());
+        let affected = self.claims.filter(|claim| eviction_by(&rule, &Claim::decode(claim)).is_some());
         affected.iter().map(|claim| Key::of(claim)).collect()
     }
 
     /// Queues the status of the rules that evict the pods of a claim.
-    fn report_later(&self, claim: &Value) {
+    fn report_later(&self, claim: &Claim) {
         let rules = self.taints.lock().evicting_rules(claim);
         rules.iter().for_each(|(name, _)| self.statuses.add_after(Key::new("", name), STATUS_DELAY));
     }
@@ -91,7 +90,7 @@ impl Controller {
     /// Evicts the pods of a claim, if it is time.
     async fn reconcile(&self, key: &Key) -> Outcome {
         let Some(claim) = self.claims.get(&key.namespace, &key.name) else { return Ok(None) };
-        let claim = claim.value();
+        let claim = Claim::decode(&claim);
         let Some(at) = self.taints.lock().eviction(&claim) else { return Ok(None) };
         self.report_later(&claim);
         let left = at.as_second().saturating_sub(Timestamp::now().as_second());
@@ -105,17 +104,17 @@ impl Controller {
     }
 
     /// The pods with a claim that have a node, and have neither ended nor been deleted.
-    fn running_users(&self, namespace: &str, claim: &Value) -> Vec<Arc<Object>> {
-        let pod = |user: &Value| {
-            self.pods.get(namespace, text(user, "/name")).filter(|pod| *pod.meta().uid == *text(user, "/uid"))
+    fn running_users(&self, namespace: &str, claim: &Claim) -> Vec<Arc<Object>> {
+        let pod = |user: &skep_views::Reference| {
+            self.pods.get(namespace, &user.name).filter(|pod| user.uid == *pod.meta().uid)
         };
         let runs = |pod: &Arc<Object>| {
             !Pod::of(pod).spec.node_name.is_empty() && !plan::is_done(pod) && !pod.meta().deleting()
         };
-        users(claim).iter().filter_map(pod).filter(runs).collect()
+        claim.status.users.iter().filter_map(pod).filter(runs).collect()
     }
 
-    async fn evict_user(&self, pod: &Object, claim: &Value) -> Result<(), Status> {
+    async fn evict_user(&self, pod: &Object, claim: &Claim) -> Result<(), Status> {
         let meta = pod.meta();
         if !self.evicted.lock().pods.insert(meta.uid.clone()) {
             return Ok(());
@@ -154,17 +153,18 @@ impl Controller {
         let (rule, mut impact) = (DeviceTaintRule::of(object), Impact::default());
         let (mut pods, mut namespaces) = (HashSet::new(), HashSet::new());
         for claim in self.claims.list() {
-            let (namespace, tree) = (&claim.meta().namespace, claim.value());
-            impact.allocated += selected(&rule, &tree).count();
-            if eviction_by(&rule, &tree).is_some() {
-                for pod in self.running_users(namespace, &tree) {
+            let (namespace, claim) = (&claim.meta().namespace, Claim::decode(&claim));
+            impact.allocated += selected(&rule, &claim).count();
+            if eviction_by(&rule, &claim).is_some() {
+                for pod in self.running_users(namespace, &claim) {
                     pods.insert(pod.meta().uid.clone());
                     namespaces.insert(namespace.clone());
                 }
             }
         }
         if rule.spec.taint.effect == "None" {
-            impact.published = published(&rule, self.slices.list().iter().map(|slice| slice.value()));
+            impact.published =
+                published(&rule, self.slices.list().iter().map(|slice| ResourceSlice::decode(slice)));
         }
         let evicted = self.evicted.lock().by_rule.get(&object.meta().name).copied().unwrap_or(0);
         Impact { pods: pods.len(), namespaces: namespaces.len(), evicted, ..impact }
@@ -182,7 +182,7 @@ impl Controller {
         let handler = self.clone();
         self.claims.add_event_handler(move |change| {
             if let Some(old) = change.old.as_ref().filter(|_| !handler.taints.lock().is_empty()) {
-                handler.report_later(&old.value());
+                handler.report_later(&Claim::decode(old));
             }
         });
         let controller = self.clone();
@@ -221,6 +221,7 @@ pub(crate) fn start(context: &Context) {
 mod tests {
     use super::*;
     use crate::testing::Api;
+    use serde_json::Value;
     use serde_json::json;
 
     #[tokio::test]

@@ -9,19 +9,28 @@ mod taints;
 use crate::Context;
 use crate::reconcile::{ignore_missing, work_with};
 use crate::runtime::{CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, enqueue, enqueue_objects};
-use serde_json::{Value, json};
+use serde_json::json;
 use skep_client::{
     Change, Client, ClientExt, DeleteOptions, Indexer, Informer, Patch, Recorder, Reference, WriteOptions,
 };
 use skep_object::device_claims::{PodClaim, allocation, has_room, pod_claims, users};
-use skep_object::json::text;
 use skep_object::{Object, Status};
 use skep_views::collections::{PODS, RESOURCE_CLAIM_TEMPLATES, RESOURCE_CLAIMS};
-use skep_views::{Pod, View};
+use skep_views::{FromTree, Header, Pod, View, views};
 use std::sync::Arc;
 
 /// Name of the service account.
 const NAME: &str = "resource-claim-controller";
+
+views! {
+    /// An entry of a claim's `status.reservedFor`.
+    struct User {
+        api_group: String = "apiGroup",
+        resource: String = "resource",
+        name: String = "name",
+        uid: String = "uid",
+    }
+}
 
 struct Controller {
     client: Arc<dyn Client>,
@@ -101,9 +110,11 @@ impl Controller {
             return Ok(None);
         }
         // An earlier attempt may have created it without telling the pod.
-        let is_for_entry = |claim: &Value| claim["metadata"]["annotations"][plan::ENTRY] == *entry.entry;
+        let is_for_entry = |claim: &Object| {
+            Header::decode(claim).metadata.annotations.get(plan::ENTRY) == Some(&*entry.entry)
+        };
         let mut all = self.claims.controlled(&key.namespace, uid).into_iter();
-        if let Some(found) = all.find(|claim| is_for_entry(&claim.value())) {
+        if let Some(found) = all.find(|claim| is_for_entry(claim)) {
             return Ok(Some(found.meta().name.to_string()));
         }
         let template = self.templates.get(&key.namespace, template).ok_or_else(|| {
@@ -131,11 +142,11 @@ impl Controller {
     }
 
     /// Whether the user of a claim is a pod that does not need it any more.
-    async fn is_gone(&self, namespace: &str, user: &Value) -> Result<bool, Status> {
-        if text(user, "/resource") != "pods" || !text(user, "/apiGroup").is_empty() {
+    async fn is_gone(&self, namespace: &str, user: &User) -> Result<bool, Status> {
+        if user.resource != "pods" || !user.api_group.is_empty() {
             return Ok(false);
         }
-        let (name, uid) = (text(user, "/name"), text(user, "/uid"));
+        let (name, uid) = (&user.name, user.uid.as_str());
         let pod = match self.pods.get(namespace, name) {
             Some(pod) => Some(pod),
             // The informer may not know it yet.
@@ -151,8 +162,9 @@ impl Controller {
         let mut tree = claim.value();
         let mut gone = Vec::new();
         for user in users(&tree) {
-            if self.is_gone(&key.namespace, user).await? {
-                gone.push(text(user, "/uid").to_owned());
+            let user = User::from_tree(user);
+            if self.is_gone(&key.namespace, &user).await? {
+                gone.push(user.uid);
             }
         }
         let is_released = plan::release(&mut tree, &gone);
@@ -256,6 +268,7 @@ pub(crate) fn start(context: &Context) {
 mod tests {
     use super::*;
     use crate::testing::Api;
+    use serde_json::Value;
 
     fn pod(phase: &str, entries: Value) -> Arc<Object> {
         let tree = json!({"metadata": {"name": "p", "namespace": "n"}, "spec": {"resourceClaims": entries},

@@ -1,8 +1,9 @@
 //! Decisions about ResourceClaims: which ones pods get from templates, and what remains of a claim when its users are gone.
 
+use crate::objects::controller_reference;
 use serde_json::{Value, json};
 use skep_object::device_claims::{FINALIZER, GROUP, allocation, is_reserved_for, users};
-use skep_object::json::text;
+use skep_object::json::{is_deleting, text};
 use skep_object::{Meta, Object};
 use skep_views::{Pod, View};
 
@@ -26,10 +27,7 @@ pub(super) fn claim_from(template: &Value, pod: &Meta, entry: &str) -> Value {
     let part = |pointer: &str| template.pointer(pointer).cloned().unwrap_or_default();
     let mut metadata = json!({
         "generateName": prefix(&pod.name, entry), "namespace": pod.namespace,
-        "ownerReferences": [{
-            "apiVersion": "v1", "kind": "Pod", "name": pod.name, "uid": pod.uid,
-            "controller": true, "blockOwnerDeletion": true,
-        }],
+        "ownerReferences": [controller_reference("v1", "Pod", &pod.name, &pod.uid)],
         "annotations": part("/spec/metadata/annotations"),
     });
     metadata["annotations"][ENTRY] = entry.into();
@@ -59,7 +57,7 @@ pub(super) fn release(claim: &mut Value, gone: &[String]) -> bool {
     left.retain(|user| !gone.iter().any(|uid| *text(user, "/uid") == **uid));
     let has_changed = left.len() != before;
     // A claim that was never used keeps its devices until it is deleted.
-    let is_deleted = !text(claim, "/metadata/deletionTimestamp").is_empty();
+    let is_deleted = is_deleting(claim);
     let deallocates = left.is_empty() && (has_changed || is_deleted) && allocation(claim).is_some();
     if let Some(status) = claim.get_mut("status").and_then(Value::as_object_mut) {
         if deallocates {
@@ -75,7 +73,7 @@ pub(super) fn release(claim: &mut Value, gone: &[String]) -> bool {
 /// Removes the finalizer of a claim without devices. `is_released` says whether it has just lost its last user; the scheduler may have
 /// added the finalizer to another one, for devices that are about to follow. Returns whether that changes the claim.
 pub(super) fn remove_finalizer(claim: &mut Value, is_released: bool) -> bool {
-    let is_deleted = !text(claim, "/metadata/deletionTimestamp").is_empty();
+    let is_deleted = is_deleting(claim);
     if allocation(claim).is_some() || !users(claim).is_empty() || !(is_released || is_deleted) {
         return false;
     }

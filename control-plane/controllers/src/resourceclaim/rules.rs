@@ -1,10 +1,10 @@
 //! The condition `EvictionInProgress` of DeviceTaintRules. Pure: no clock or I/O.
 
-use crate::objects::set_condition;
+use crate::objects::{Reported, set_condition};
 use jiff::Timestamp;
 use serde_json::Value;
-use skep_object::conditions::{self, Condition};
-use skep_object::json::text;
+use skep_object::conditions::Condition;
+use skep_views::{FromTree, Text, views};
 
 const IN_PROGRESS: &str = "EvictionInProgress";
 const COMPLETED: &str = "Completed";
@@ -22,15 +22,27 @@ pub(super) struct Impact {
     pub(super) evicted: usize,
 }
 
-/// The condition of a rule, if it is about the current spec.
-fn current(rule: &Value) -> Option<&Value> {
-    let generation = &rule["metadata"]["generation"];
-    conditions::find(rule, IN_PROGRESS).filter(|condition| condition["observedGeneration"] == *generation)
+views! {
+    /// A DeviceTaintRule with its status.
+    struct Rule {
+        generation: Option<i64> = "metadata" / "generation",
+        effect: Text = "spec" / "taint" / "effect",
+        conditions: Box<[Reported]> = "status" / "conditions",
+    }
+}
+
+impl Rule {
+    /// Its condition, if that is about the current spec.
+    fn current(&self) -> Option<&Reported> {
+        let found = self.conditions.iter().find(|condition| condition.kind == IN_PROGRESS);
+        found.filter(|condition| condition.observed_generation == self.generation)
+    }
 }
 
 /// Whether the condition needs no update: for a rule that evicts no pods, it is written once for each spec.
-pub(super) fn is_final(rule: &Value) -> bool {
-    text(rule, "/spec/taint/effect") != "NoExecute" && current(rule).is_some()
+pub(super) fn is_final(tree: &Value) -> bool {
+    let rule = Rule::from_tree(tree);
+    rule.effect != "NoExecute" && rule.current().is_some()
 }
 
 fn counted(number: usize, one: &str, many: &str) -> String {
@@ -68,14 +80,15 @@ fn condition(effect: &str, impact: Impact) -> Condition {
 }
 
 /// The rule with its new condition; none if that is unchanged.
-pub(super) fn with_condition(rule: &Value, impact: Impact, now: Timestamp) -> Option<Value> {
+pub(super) fn with_condition(tree: &Value, impact: Impact, now: Timestamp) -> Option<Value> {
+    let rule = Rule::from_tree(tree);
     // An earlier leader has evicted the pods.
-    if impact.pods + impact.evicted == 0 && current(rule).is_some_and(|old| old["reason"] == COMPLETED) {
+    if impact.pods + impact.evicted == 0 && rule.current().is_some_and(|old| old.reason == COMPLETED) {
         return None;
     }
-    let (mut new, generation) = (rule.clone(), rule["metadata"]["generation"].as_i64().unwrap_or(0));
-    set_condition(&mut new, &condition(text(rule, "/spec/taint/effect"), impact), generation, now);
-    (new != *rule).then_some(new)
+    let mut new = tree.clone();
+    set_condition(&mut new, &condition(&rule.effect, impact), rule.generation.unwrap_or(0), now);
+    (new != *tree).then_some(new)
 }
 
 #[cfg(test)]

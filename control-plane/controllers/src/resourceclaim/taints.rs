@@ -1,16 +1,55 @@
 //! The `NoExecute` taints of devices, and when the pods with such devices are evicted (KEP-5055). Pure: no clock or I/O.
 
 use jiff::{SignedDuration, Timestamp};
-use serde_json::Value;
-use skep_object::device_claims::allocation;
-use skep_object::json::{list, text};
 use skep_object::taint::{Taint, Toleration};
-use skep_views::DeviceTaintRule;
+use skep_views::{DeviceTaintRule, Reference, views};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Driver and name of a pool.
 pub(super) type PoolId = (String, String);
+
+views! {
+    /// A ResourceSlice.
+    pub(super) struct ResourceSlice: View {
+        name: String = "metadata" / "name",
+        spec: SliceSpec = "spec",
+    }
+
+    pub(super) struct SliceSpec {
+        driver: String = "driver",
+        pool: Pool = "pool",
+        devices: Box<[Device]> = "devices",
+    }
+
+    pub(super) struct Pool {
+        name: String = "name",
+        generation: i64 = "generation",
+    }
+
+    pub(super) struct Device {
+        name: String = "name",
+        taints: Box<[Taint]> = "taints",
+    }
+
+    /// A ResourceClaim.
+    pub(super) struct Claim: View {
+        status: ClaimStatus = "status",
+    }
+
+    pub(super) struct ClaimStatus {
+        devices: Box<[Allocated]> = "allocation" / "devices" / "results",
+        users: Box<[Reference]> = "reservedFor",
+    }
+
+    /// An allocated device.
+    pub(super) struct Allocated {
+        driver: String = "driver",
+        pool: String = "pool",
+        device: String = "device",
+        tolerations: Box<[Toleration]> = "tolerations",
+    }
+}
 
 /// What a ResourceSlice says about its devices.
 struct Slice {
@@ -28,15 +67,15 @@ pub(super) struct DeviceTaints {
     rules: BTreeMap<Box<str>, Arc<DeviceTaintRule>>,
 }
 
-/// The pool of a slice's spec, or of an allocated device.
-fn pool_id(of: &Value, name: &str) -> PoolId {
-    (text(of, "/driver").to_owned(), text(of, name).to_owned())
+impl SliceSpec {
+    fn pool_id(&self) -> PoolId {
+        (self.driver.clone(), self.pool.name.clone())
+    }
 }
 
-fn no_execute_taints(device: &Value) -> impl Iterator<Item = (String, Taint)> {
-    let read = |taint: &Value| serde_json::from_value::<Taint>(taint.clone()).ok();
-    let taints = list(device, "/taints").iter().filter_map(read).filter(|taint| taint.effect == "NoExecute");
-    taints.map(move |taint| (text(device, "/name").to_owned(), taint))
+fn no_execute_taints(device: &Device) -> impl Iterator<Item = (String, Taint)> {
+    let taints = device.taints.iter().filter(|taint| taint.effect == "NoExecute");
+    taints.map(|taint| (device.name.clone(), taint.clone()))
 }
 
 impl DeviceTaints {
@@ -59,26 +98,28 @@ impl DeviceTaints {
     }
 
     /// The names of the rules that evict the pods with a claim, each with the time.
-    pub(super) fn evicting_rules(&self, claim: &Value) -> Vec<(Box<str>, Timestamp)> {
+    pub(super) fn evicting_rules(&self, claim: &Claim) -> Vec<(Box<str>, Timestamp)> {
         let rules = self.rules.iter();
         rules.filter_map(|(name, rule)| Some((name.clone(), eviction_by(rule, claim)?))).collect()
     }
 
     /// Applies the latest version of a ResourceSlice. Returns the pool if its taints have changed.
-    pub(super) fn apply(&mut self, slice: &Value, is_deleted: bool) -> Option<PoolId> {
-        let id = pool_id(slice.get("spec")?, "/pool/name");
+    pub(super) fn apply(
+        &mut self,
+        ResourceSlice { name, spec }: &ResourceSlice,
+        is_deleted: bool,
+    ) -> Option<PoolId> {
+        let id = spec.pool_id();
         let before = self.of_pool(&id);
         let slices = self.pools.entry(id.clone()).or_default();
-        let name = text(slice, "/metadata/name");
         if is_deleted {
             slices.remove(name);
             if slices.is_empty() {
                 self.pools.remove(&id);
             }
         } else {
-            let generation = slice.pointer("/spec/pool/generation").and_then(Value::as_i64).unwrap_or(0);
-            let taints = list(slice, "/spec/devices").iter().flat_map(no_execute_taints).collect();
-            slices.insert(name.to_owned(), Slice { generation, taints });
+            let taints = spec.devices.iter().flat_map(no_execute_taints).collect();
+            slices.insert(name.to_owned(), Slice { generation: spec.pool.generation, taints });
         }
         (self.of_pool(&id) != before).then_some(id)
     }
@@ -92,50 +133,39 @@ impl DeviceTaints {
     }
 
     /// When the pods with a claim are evicted; none if its devices have no taints, or it tolerates them.
-    pub(super) fn eviction(&self, claim: &Value) -> Option<Timestamp> {
+    pub(super) fn eviction(&self, claim: &Claim) -> Option<Timestamp> {
         let by_rules = self.rules.values().filter_map(|rule| eviction_by(rule, claim));
-        devices(claim).iter().filter_map(|result| self.eviction_from(result)).chain(by_rules).min()
+        claim.status.devices.iter().filter_map(|result| self.eviction_from(result)).chain(by_rules).min()
     }
 
-    fn eviction_from(&self, result: &Value) -> Option<Timestamp> {
-        let taints = self.of_pool(&pool_id(result, "/pool"));
-        let name = text(result, "/device");
-        let tolerations = tolerations(result);
-        let own = taints.iter().filter(|(device, _)| device == name);
-        own.filter_map(|(_, taint)| end_of_toleration(taint, &tolerations)).min()
+    fn eviction_from(&self, result: &Allocated) -> Option<Timestamp> {
+        let taints = self.of_pool(&(result.driver.clone(), result.pool.clone()));
+        let own = taints.iter().filter(|(device, _)| *device == result.device);
+        own.filter_map(|(_, taint)| end_of_toleration(taint, &result.tolerations)).min()
     }
-}
-
-/// The allocated devices of a claim.
-fn devices(claim: &Value) -> &[Value] {
-    allocation(claim).map_or(&[], |allocation| list(allocation, "/devices/results"))
-}
-
-fn tolerations(result: &Value) -> Vec<Toleration> {
-    list(result, "/tolerations").iter().filter_map(|one| serde_json::from_value(one.clone()).ok()).collect()
 }
 
 /// The allocated devices of a claim that a rule selects.
-pub(super) fn selected<'a>(rule: &'a DeviceTaintRule, claim: &'a Value) -> impl Iterator<Item = &'a Value> {
-    let selects = |one: &&Value| rule.selects(text(one, "/driver"), text(one, "/pool"), text(one, "/device"));
-    devices(claim).iter().filter(selects)
+pub(super) fn selected<'a>(
+    rule: &'a DeviceTaintRule,
+    claim: &'a Claim,
+) -> impl Iterator<Item = &'a Allocated> {
+    claim.status.devices.iter().filter(|one| rule.selects(&one.driver, &one.pool, &one.device))
 }
 
 /// When a rule evicts the pods with a claim, if its effect is `NoExecute` or were so.
-pub(super) fn eviction_by(rule: &DeviceTaintRule, claim: &Value) -> Option<Timestamp> {
+pub(super) fn eviction_by(rule: &DeviceTaintRule, claim: &Claim) -> Option<Timestamp> {
     let taint = || Taint { effect: "NoExecute".to_owned(), ..rule.spec.taint.clone() };
-    selected(rule, claim).filter_map(|result| end_of_toleration(&taint(), &tolerations(result))).min()
+    selected(rule, claim).filter_map(|result| end_of_toleration(&taint(), &result.tolerations)).min()
 }
 
 /// The number of devices in ResourceSlices that a rule selects. Of each pool, only the slices of the latest generation count.
-pub(super) fn published(rule: &DeviceTaintRule, slices: impl Iterator<Item = Value>) -> usize {
+pub(super) fn published(rule: &DeviceTaintRule, slices: impl Iterator<Item = ResourceSlice>) -> usize {
     let mut pools: BTreeMap<PoolId, BTreeMap<i64, usize>> = BTreeMap::new();
-    for slice in slices {
-        let (spec, id) = (&slice["spec"], pool_id(&slice["spec"], "/pool/name"));
-        let names = list(spec, "/devices").iter().map(|device| text(device, "/name"));
-        let number = names.filter(|name| rule.selects(&id.0, &id.1, name)).count();
-        *pools.entry(id).or_default().entry(spec["pool"]["generation"].as_i64().unwrap_or(0)).or_default() +=
-            number;
+    for ResourceSlice { spec, .. } in slices {
+        let selects = |device: &&Device| rule.selects(&spec.driver, &spec.pool.name, &device.name);
+        let generations = pools.entry(spec.pool_id()).or_default();
+        *generations.entry(spec.pool.generation).or_default() += spec.devices.iter().filter(selects).count();
     }
     pools.values().filter_map(|generations| generations.values().next_back()).sum()
 }
@@ -154,27 +184,31 @@ fn end_of_toleration(taint: &Taint, tolerations: &[Toleration]) -> Option<Timest
 }
 
 /// Whether a claim has devices of a pool.
-pub(super) fn has_devices_of(claim: &Value, pool: &PoolId) -> bool {
-    devices(claim).iter().any(|result| pool_id(result, "/pool") == *pool)
+pub(super) fn has_devices_of(claim: &Claim, pool: &PoolId) -> bool {
+    claim.status.devices.iter().any(|result| result.driver == pool.0 && result.pool == pool.1)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::view;
+    use serde_json::Value;
     use serde_json::json;
 
-    fn slice(name: &str, generation: i64, taints: Value) -> Value {
-        json!({"metadata": {"name": name}, "spec": {"driver": "d", "pool": {"name": "p", "generation": generation},
-            "devices": [{"name": "0", "taints": taints}, {"name": "1"}]}})
+    fn slice(name: &str, generation: i64, taints: Value) -> ResourceSlice {
+        view(
+            &json!({"metadata": {"name": name}, "spec": {"driver": "d", "pool": {"name": "p", "generation": generation},
+            "devices": [{"name": "0", "taints": taints}, {"name": "1"}]}}),
+        )
     }
 
     fn taint(effect: &str) -> Value {
         json!([{"key": "broken", "effect": effect, "timeAdded": "2026-05-01T12:00:00Z"}])
     }
 
-    fn claim(device: &str, tolerations: Value) -> Value {
+    fn claim(device: &str, tolerations: Value) -> Claim {
         let result = json!({"driver": "d", "pool": "p", "device": device, "tolerations": tolerations});
-        json!({"status": {"allocation": {"devices": {"results": [result]}}}})
+        view(&json!({"status": {"allocation": {"devices": {"results": [result]}}}}))
     }
 
     #[test]
@@ -190,7 +224,7 @@ mod tests {
         assert_eq!(after(json!([toleration(json!(90)), toleration(Value::Null)])), None);
         assert_eq!(after(json!([{"key": "other", "operator": "Exists"}])).as_deref(), Some("00:00"));
         assert_eq!(taints.eviction(&claim("1", json!([]))), None, "the other device has no taint");
-        assert_eq!(taints.eviction(&json!({"status": {}})), None, "the claim has no devices");
+        assert_eq!(taints.eviction(&view(&json!({"status": {}}))), None, "the claim has no devices");
     }
 
     #[test]

@@ -1,42 +1,48 @@
 //! Claims of generic ephemeral volumes (KEP-1698), named after pod and volume and owned by the pod.
 
 use crate::Context;
+use crate::objects::controller_reference;
 use crate::reconcile::work_with;
 use crate::runtime::{Key, Outcome, Queue, enqueue};
 use serde_json::{Value, json};
 use skep_client::{Client, ClientExt, Informer, Recorder, Reference, WriteOptions};
 use skep_object::Object;
-use skep_object::json::text;
 use skep_views::collections::PERSISTENT_VOLUME_CLAIMS;
-use skep_views::{Pod, View};
+use skep_views::{FromTree, Header, ObjectMeta, Pod, Text, View, views};
 use std::sync::Arc;
 
 const NAME: &str = "ephemeral-volume-controller";
 
+views! {
+    /// A pod with the templates of its ephemeral volumes.
+    struct Templates: View {
+        metadata: ObjectMeta = "metadata",
+        volumes: Box<[Volume]> = "spec" / "volumes",
+    }
+
+    struct Volume {
+        name: Text = "name",
+        template: Option<Value> = "ephemeral" / "volumeClaimTemplate",
+    }
+}
+
 /// The claims for a pod's ephemeral volumes.
-fn ephemeral_claims(pod: &Value) -> Vec<Value> {
-    let volumes = pod.pointer("/spec/volumes").and_then(Value::as_array);
-    let claim = |volume: &Value| {
-        let template = volume.pointer("/ephemeral/volumeClaimTemplate").filter(|t| t.is_object())?;
-        let mut claim = json!({
-            "apiVersion": "v1", "kind": "PersistentVolumeClaim", "spec": template.get("spec").cloned().unwrap_or_default(),
-            "metadata": {
-                "name": format!("{}-{}", text(pod, "/metadata/name"), text(volume, "/name")),
-                "namespace": text(pod, "/metadata/namespace"),
-                "ownerReferences": [{
-                    "apiVersion": "v1", "kind": "Pod", "name": text(pod, "/metadata/name"), "uid": text(pod, "/metadata/uid"),
-                    "controller": true, "blockOwnerDeletion": true,
-                }],
-            },
+fn ephemeral_claims(Templates { metadata: pod, volumes }: &Templates) -> Vec<Value> {
+    let claim = |volume: &Volume| {
+        let template = volume.template.as_ref()?;
+        let mut metadata = json!({
+            "name": format!("{}-{}", pod.name, volume.name), "namespace": pod.namespace,
+            "ownerReferences": [controller_reference("v1", "Pod", &pod.name, &pod.uid)],
         });
         for field in ["labels", "annotations"] {
-            if let Some(map) = template.pointer(&format!("/metadata/{field}")).filter(|map| map.is_object()) {
-                claim["metadata"][field] = map.clone();
+            if let Some(map) = template["metadata"].get(field).filter(|map| map.is_object()) {
+                metadata[field] = map.clone();
             }
         }
-        Some(claim)
+        let spec = &template["spec"];
+        Some(json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata, "spec": spec}))
     };
-    volumes.into_iter().flatten().filter_map(claim).collect()
+    volumes.iter().filter_map(claim).collect()
 }
 
 struct Controller {
@@ -56,8 +62,8 @@ impl Controller {
             let about = Reference::to("v1", "Pod", &pod);
             self.events.warning(&about, "FailedBinding", format!("ephemeral volume {volume}: {why}"));
         };
-        for claim in ephemeral_claims(&pod.value()) {
-            let name = text(&claim, "/metadata/name").to_owned();
+        for claim in ephemeral_claims(&Templates::decode(&pod)) {
+            let name = Header::from_tree(&claim).metadata.name;
             let collection = PERSISTENT_VOLUME_CLAIMS.within(&*key.namespace);
             if let Some(existing) = self.client.find(&collection.object(&*name)).await? {
                 if existing.meta().controller().is_none_or(|owner| owner.uid != pod.meta().uid) {
@@ -157,7 +163,7 @@ mod tests {
             json!({"metadata": {"labels": {"a": "b"}}, "spec": {"accessModes": ["ReadWriteOnce"]}});
         let pod = json!({"metadata": {"name": "p", "namespace": "n", "uid": "u"}, "spec": {"volumes": [
             {"name": "x", "emptyDir": {}}, {"name": "scratch", "ephemeral": {"volumeClaimTemplate": template}}]}});
-        let claims = ephemeral_claims(&pod);
+        let claims = ephemeral_claims(&Templates::from_tree(&pod));
         assert_eq!(claims.len(), 1);
         assert_eq!(claims[0]["metadata"]["name"], "p-scratch");
         assert_eq!(claims[0]["metadata"]["labels"], json!({"a": "b"}));

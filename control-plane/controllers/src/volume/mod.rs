@@ -16,17 +16,17 @@ use crate::reconcile::{record_events, work_with};
 use crate::runtime::{CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, enqueue, enqueue_objects};
 use consumers::{claims_of_waiting_pod, waiting_pods};
 use plan::{ClaimAction, Event, FIRST_CONSUMER, VolumeAction};
-use serde_json::{Value, json};
+use serde_json::Value;
 use skep_client::{Client, ClientExt, Indexer, Informer, Recorder, Reference, Target, WriteOptions};
 use skep_object::classes::newest_marked;
-use skep_object::json::text;
 use skep_object::volume::DEFAULT_STORAGE_CLASS;
 use skep_object::volume::matching::NodeRef;
 use skep_object::well_known::{BIND_COMPLETED, SELECTED_NODE};
 use skep_object::{Meta, Object, Status};
 use skep_views::collections::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, STORAGE_CLASSES};
 use skep_views::{
-    ClaimObject, PersistentVolume, PersistentVolumeClaim, StorageClass, View, VolumeObject, VolumePhase,
+    ClaimObject, FromTree, Header, PersistentVolume, PersistentVolumeClaim, StorageClass, View, VolumeObject,
+    VolumePhase,
 };
 use std::sync::Arc;
 use std::time::Duration;
@@ -159,14 +159,14 @@ impl Binder {
 
     /// Binds in four writes; after an interruption the next reconcile continues.
     async fn bind(&self, target: &Target, claim: Value, volume: Value) -> Result<(), Status> {
-        let name = text(&volume, "/metadata/name").to_owned();
+        let name = Header::from_tree(&volume).metadata.name;
         let volume_target = PERSISTENT_VOLUMES.object(&*name);
         let bound = plan::bound_volume(&volume, &claim);
         let volume = match bound == volume {
             true => volume,
             false => self.write_volume(&volume_target, bound).await?,
         };
-        if text(&volume, "/status/phase") != "Bound" {
+        if PersistentVolume::from_tree(&volume).phase != VolumePhase::Bound {
             self.phase(&volume_target, volume.clone(), VolumePhase::Bound, None).await?;
         }
         let bound = plan::bound_claim(&claim, &name);
@@ -189,16 +189,13 @@ impl Binder {
         phase: VolumePhase,
         event: Option<&Event>,
     ) -> Result<(), Status> {
-        if !volume["status"].is_object() {
-            volume["status"] = json!({});
-        }
-        volume["status"]["phase"] = phase.as_str().into();
-        if let Some(status) = volume["status"].as_object_mut() {
+        let status = &mut volume["status"];
+        status["phase"] = phase.as_str().into();
+        if let Some(event) = event {
+            status["message"] = event.2.as_str().into();
+        } else if let Some(status) = status.as_object_mut() {
             // It was about the phase before.
             status.remove("message");
-        }
-        if let Some(event) = event {
-            volume["status"]["message"] = event.2.as_str().into();
         }
         self.write_volume(&target.sub("status"), volume).await.map(drop)
     }

@@ -1,5 +1,6 @@
 //! Binding decisions for claims and volumes; pure functions (`pkg/controller/volume/persistentvolume`).
 
+use crate::objects::annotate;
 use serde_json::{Value, json};
 use skep_object::json::{annotation, text};
 use skep_object::volume::matching::{NodeRef, find_volume, is_reserved_for, mismatch};
@@ -9,7 +10,8 @@ use skep_object::well_known::{
 };
 use skep_object::{Meta, Object, Quantity};
 use skep_views::{
-    ClaimObject, PersistentVolume, PersistentVolumeClaim, StorageClass, View, VolumeObject, VolumePhase,
+    ClaimObject, FromTree, Header, ObjectMeta, PersistentVolume, PersistentVolumeClaim, StorageClass, View,
+    VolumeObject, VolumePhase,
 };
 
 /// Annotations with the provisioner for a claim, current and beta.
@@ -37,8 +39,8 @@ pub(super) enum ClaimAction {
     Lost(Event),
 }
 
-fn is_set(tree: &Value, pointer: &str) -> bool {
-    !text(tree, pointer).is_empty()
+fn is_free(volume: &Value) -> bool {
+    PersistentVolume::from_tree(volume).spec.claim_ref.is_none()
 }
 
 /// Whether a volume belongs to no claim, or to one of this name.
@@ -54,9 +56,10 @@ pub(super) fn claim_action(
     class: Option<&StorageClass>,
     node: Option<NodeRef<'_>>,
 ) -> ClaimAction {
-    let volume_name = text(claim, "/spec/volumeName");
+    let view = PersistentVolumeClaim::from_tree(claim);
+    let volume_name = view.spec.volume_name.as_str();
     let volume = volumes.iter().find(|volume| text(volume, "/metadata/name") == volume_name);
-    if annotation(claim, BIND_COMPLETED).is_some() {
+    if view.metadata.annotation(BIND_COMPLETED).is_some() {
         return bound(claim, volume_name, volume);
     }
     if volume_name.is_empty() {
@@ -67,7 +70,7 @@ pub(super) fn claim_action(
         // Both name each other: somebody wants them together, even if their classes differ.
         return ClaimAction::Bind(volume.clone());
     }
-    if !volume.pointer("/spec/claimRef").is_none_or(Value::is_null) {
+    if !is_free(volume) {
         let message = format!("volume {volume_name:?} already bound to a different claim.");
         return ClaimAction::Wait(Some(Event(true, "FailedBinding", message)));
     }
@@ -82,11 +85,12 @@ pub(super) fn claim_action(
 
 /// Why a claim cannot get the volume that it names.
 fn unsuitable(volume: &Value, claim: &Value) -> Option<String> {
-    if is_set(volume, "/metadata/deletionTimestamp") {
-        return Some(format!("the volume is marked for deletion {:?}", text(volume, "/metadata/name")));
+    let metadata = Header::from_tree(volume).metadata;
+    if metadata.deletion_timestamp.is_some() {
+        return Some(format!("the volume is marked for deletion {:?}", metadata.name));
     }
-    let attributes = "/spec/volumeAttributesClassName";
-    let is_different = text(volume, attributes) != text(claim, attributes);
+    let wanted = PersistentVolumeClaim::from_tree(claim).spec.volume_attributes_class_name;
+    let is_different = PersistentVolume::from_tree(volume).spec.volume_attributes_class_name != wanted;
     mismatch(volume, claim)
         .or_else(|| is_different.then(|| "volumeAttributesClassName does not match".to_owned()))
 }
@@ -99,10 +103,7 @@ fn bound(claim: &Value, volume_name: &str, volume: Option<&Value>) -> ClaimActio
             "Bound claim has lost reference to PersistentVolume. Data on the volume is lost!",
         ),
         None => lost("ClaimLost", "Bound claim has lost its PersistentVolume. Data on the volume is lost!"),
-        Some(volume)
-            if volume.pointer("/spec/claimRef").is_none_or(Value::is_null)
-                || is_reserved_for(volume, claim) =>
-        {
+        Some(volume) if is_free(volume) || is_reserved_for(volume, claim) => {
             ClaimAction::Bind(volume.clone())
         }
         Some(_) => {
@@ -152,7 +153,7 @@ fn unbound(
         Some(class) => {
             let mut annotated = claim.clone();
             for key in PROVISIONER {
-                annotate(&mut annotated, key, &class.provisioner);
+                annotate(&mut annotated, key, class.provisioner.as_str());
             }
             let message = format!(
                 "Waiting for a volume to be created either by the external provisioner '{}' or manually by the system \
@@ -167,7 +168,8 @@ fn unbound(
 
 /// A claim without volume and class, with the default class (KEP-3333).
 pub(super) fn with_default_class(claim: &Value, default: Option<&str>) -> Option<Value> {
-    let unbound = !is_set(claim, "/spec/volumeName") && annotation(claim, BIND_COMPLETED).is_none();
+    let view = PersistentVolumeClaim::from_tree(claim);
+    let unbound = view.spec.volume_name.is_empty() && view.metadata.annotation(BIND_COMPLETED).is_none();
     let default = default.filter(|_| unbound && !names_class(claim))?;
     let mut claim = claim.clone();
     claim["spec"]["storageClassName"] = default.into();
@@ -245,13 +247,6 @@ fn released(volume: &VolumeObject) -> VolumeAction {
     }
 }
 
-pub(super) fn annotate(tree: &mut Value, key: &str, value: &str) {
-    if !tree["metadata"]["annotations"].is_object() {
-        tree["metadata"]["annotations"] = json!({});
-    }
-    tree["metadata"]["annotations"][key] = value.into();
-}
-
 /// Whether a bound claim begins to request more than its volume has.
 pub(super) fn is_enlarged(old: &PersistentVolumeClaim, new: &PersistentVolumeClaim) -> bool {
     new.status.phase == VolumePhase::Bound && new.spec.requested > old.spec.requested.max(new.status.capacity)
@@ -274,18 +269,23 @@ fn without_claim(mut volume: Value) -> Value {
     volume
 }
 
+/// The `claimRef` of a volume for a claim.
+pub(super) fn claim_reference(claim: &ObjectMeta) -> Value {
+    json!({
+        "kind": "PersistentVolumeClaim", "apiVersion": "v1", "namespace": claim.namespace, "name": claim.name,
+        "uid": claim.uid, "resourceVersion": claim.resource_version,
+    })
+}
+
 /// The volume with a reference to the claim.
 pub(super) fn bound_volume(volume: &Value, claim: &Value) -> Value {
     let mut volume = volume.clone();
     if !is_reserved_for(&volume, claim) {
         annotate(&mut volume, BOUND_BY_CONTROLLER, "yes");
     }
-    if text(&volume, "/spec/claimRef/uid") != text(claim, "/metadata/uid") {
-        volume["spec"]["claimRef"] = json!({
-            "kind": "PersistentVolumeClaim", "apiVersion": "v1", "namespace": text(claim, "/metadata/namespace"),
-            "name": text(claim, "/metadata/name"), "uid": text(claim, "/metadata/uid"),
-            "resourceVersion": text(claim, "/metadata/resourceVersion"),
-        });
+    let claim = Header::from_tree(claim).metadata;
+    if claim.uid != PersistentVolume::from_tree(&volume).claim().2 {
+        volume["spec"]["claimRef"] = claim_reference(&claim);
     }
     volume
 }
@@ -293,7 +293,7 @@ pub(super) fn bound_volume(volume: &Value, claim: &Value) -> Value {
 /// The claim with a reference to the volume.
 pub(super) fn bound_claim(claim: &Value, volume: &str) -> Value {
     let mut claim = claim.clone();
-    if text(&claim, "/spec/volumeName") != volume {
+    if PersistentVolumeClaim::from_tree(&claim).spec.volume_name != volume {
         claim["spec"]["volumeName"] = volume.into();
         annotate(&mut claim, BOUND_BY_CONTROLLER, "yes");
     }
@@ -314,8 +314,8 @@ pub(super) fn lost_claim(mut claim: Value) -> Value {
 
 /// The status of a bound claim. Later changes of the capacity are reported by the volume's driver.
 pub(super) fn bound_status(claim: &Value, volume: &Value) -> Value {
-    let mut status = claim.get("status").cloned().unwrap_or_else(|| json!({}));
-    let first = text(claim, "/status/phase") != "Bound";
+    let mut status = claim["status"].clone();
+    let first = PersistentVolumeClaim::from_tree(claim).status.phase != VolumePhase::Bound;
     status["phase"] = "Bound".into();
     status["accessModes"] = volume.pointer("/spec/accessModes").cloned().unwrap_or_default();
     if first || status.get("capacity").is_none_or(Value::is_null) {

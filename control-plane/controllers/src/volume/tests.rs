@@ -1,5 +1,6 @@
 use super::plan::*;
 use super::{Binder, NAME, pending};
+use crate::objects::annotate;
 use crate::runtime::{Key, ObservedWrites, Queue};
 use crate::testing::{Api, decoded, object_of};
 use serde_json::{Value, json};

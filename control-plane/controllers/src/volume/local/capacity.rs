@@ -1,14 +1,24 @@
 //! CSIStorageCapacities of nodes with local volumes, by which the scheduler finds nodes with enough space. Pure: no clock or I/O.
 
 use super::model::Node;
-use super::terms::overcommits;
+use super::terms::{Class, overcommits};
+use crate::objects::WithTree;
 use serde_json::{Value, json};
-use skep_object::json::text;
-use skep_object::validation::resources::quantity;
+use skep_object::Quantity;
 use skep_object::well_known::HOSTNAME;
+use skep_views::views;
 
 /// Namespace of the objects.
 pub(super) const NAMESPACE: &str = "kube-system";
+
+views! {
+    /// A CSIStorageCapacity.
+    struct Capacity {
+        name: String = "metadata" / "name",
+        topology: Value = "nodeTopology",
+        capacity: Option<Quantity> = "capacity",
+    }
+}
 
 /// A change of a CSIStorageCapacity.
 #[derive(Clone, Debug, PartialEq)]
@@ -32,8 +42,8 @@ pub(super) fn node_uid(name: &str) -> &str {
 /// The capacity for a class that allows claims of any size.
 const UNLIMITED: &str = "1Ei";
 
-fn capacity(node: &Node, class: &Value, free: &str) -> Value {
-    let (class, free) = (text(class, "/metadata/name"), if overcommits(class) { UNLIMITED } else { free });
+fn capacity(node: &Node, class: &Class, free: &str) -> Value {
+    let (class, free) = (&class.name, if overcommits(class) { UNLIMITED } else { free });
     json!({
         "apiVersion": "storage.k8s.io/v1", "kind": "CSIStorageCapacity",
         "metadata": {
@@ -47,38 +57,34 @@ fn capacity(node: &Node, class: &Value, free: &str) -> Value {
 }
 
 /// The changes after which there is one object for each of the StorageClasses, and none if the node has no local volumes.
-pub(super) fn changes(node: &Node, classes: &[Value], present: &[Value]) -> Vec<Change> {
-    let wanted: Vec<Value> = match &node.directory {
-        Some(directory) => classes.iter().map(|class| capacity(node, class, &directory.free)).collect(),
-        None => Vec::new(),
-    };
-    let name = |object: &Value| text(object, "/metadata/name").to_owned();
-    let own: Vec<&Value> = present.iter().filter(|object| node_uid(&name(object)) == node.uid).collect();
+pub(super) fn changes(node: &Node, classes: &[Class], present: &[Value]) -> Vec<Change> {
+    let of_class = |class: &Class| Some(capacity(node, class, &node.directory.as_ref()?.free).into());
+    let wanted: Vec<WithTree<Capacity>> = classes.iter().filter_map(of_class).collect();
+    let present = present.iter().cloned().map(WithTree::<Capacity>::from);
+    let own: Vec<_> = present.filter(|object| node_uid(&object.name) == node.uid).collect();
     let mut changes = Vec::new();
     for object in &own {
         // Class and topology cannot be changed.
-        let same = |wanted: &&Value| {
-            name(wanted) == name(object) && wanted["nodeTopology"] == object["nodeTopology"]
-        };
-        match wanted.iter().find(same) {
-            None => changes.push(Change::Delete(name(object))),
-            Some(wanted) if quantity(wanted.get("capacity")) != quantity(object.get("capacity")) => {
-                let mut object = (*object).clone();
-                object["capacity"] = wanted["capacity"].clone();
-                changes.push(Change::Update(object));
+        match wanted.iter().find(|wanted| wanted.name == object.name && wanted.topology == object.topology) {
+            None => changes.push(Change::Delete(object.name.clone())),
+            Some(wanted) if wanted.capacity != object.capacity => {
+                let mut tree = object.tree.clone();
+                tree["capacity"] = wanted.tree["capacity"].clone();
+                changes.push(Change::Update(tree));
             }
             Some(_) => {}
         }
     }
     // An object with another topology is created again once its deletion is seen.
-    let missing = wanted.into_iter().filter(|wanted| own.iter().all(|object| name(object) != name(wanted)));
-    changes.extend(missing.map(Change::Create));
+    let missing = wanted.into_iter().filter(|wanted| own.iter().all(|object| object.name != wanted.name));
+    changes.extend(missing.map(|wanted| Change::Create(wanted.tree)));
     changes
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::view;
     use skep_object::local_volumes::{LocalVolumes, Requests};
 
     fn node(free: Option<&str>) -> Node {
@@ -106,7 +112,7 @@ mod tests {
 
     #[test]
     fn each_class_has_the_free_space_of_the_node() {
-        let classes = ["skep-local", "kept"].map(|name| json!({"metadata": {"name": name}}));
+        let classes = ["skep-local", "kept"].map(|name| view(&json!({"metadata": {"name": name}})));
         let first = created(changes(&node(Some("83Gi")), &classes, &[]));
         assert_eq!(first.len(), 2);
         assert_eq!(first[0]["metadata"]["name"], "skep-local.u1");
@@ -119,13 +125,14 @@ mod tests {
         let mut smaller = first[0].clone();
         smaller["capacity"] = "80Gi".into();
         assert_eq!(less, [Change::Update(smaller), Change::Delete("kept.u1".to_owned())]);
-        let generous = [json!({"metadata": {"name": "any"}, "parameters": {"allowOvercommit": "true"}})];
+        let generous =
+            [view(&json!({"metadata": {"name": "any"}, "parameters": {"allowOvercommit": "true"}}))];
         assert_eq!(created(changes(&node(Some("0")), &generous, &[]))[0]["capacity"], UNLIMITED);
     }
 
     #[test]
     fn nodes_without_local_volumes_have_no_capacity() {
-        let classes = [json!({"metadata": {"name": "skep-local"}})];
+        let classes = [view(&json!({"metadata": {"name": "skep-local"}}))];
         let mut present = created(changes(&node(Some("1Gi")), &classes, &[]));
         let mut other = present[0].clone();
         other["metadata"]["name"] = "skep-local.u2".into();

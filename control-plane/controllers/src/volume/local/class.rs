@@ -1,12 +1,14 @@
 //! The StorageClass of local volumes. It is created only once, so that an administrator can delete it.
 
+use super::terms::Class;
+use crate::objects::annotate;
 use serde_json::{Value, json};
 use skep_client::{Client, Informer, Patch, WriteOptions};
 use skep_object::classes::newest_marked;
-use skep_object::json::annotation;
 use skep_object::volume::DEFAULT_STORAGE_CLASS;
 use skep_object::{Object, Status, local_volumes};
 use skep_views::collections::{CONFIG_MAPS, STORAGE_CLASSES};
+use skep_views::{Header, View};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,7 +27,7 @@ fn storage_class(others: &[Arc<Object>]) -> Value {
         "allowVolumeExpansion": true,
     });
     if newest_marked(others, DEFAULT_STORAGE_CLASS).is_none() {
-        class["metadata"]["annotations"] = json!({DEFAULT_STORAGE_CLASS[0]: "true"});
+        annotate(&mut class, DEFAULT_STORAGE_CLASS[0], "true");
     }
     class
 }
@@ -41,7 +43,7 @@ pub(super) async fn create(client: &Arc<dyn Client>, present: &Informer) {
 /// Lets the claims of a stored class of this name grow, unless the class says otherwise.
 pub(super) async fn allow_growth(client: &Arc<dyn Client>, present: &Informer) {
     let is_silent =
-        |class: &Arc<Object>| super::is_own_class(class) && class.value()["allowVolumeExpansion"].is_null();
+        |class: &Arc<Object>| super::is_own_class(class) && Class::decode(class).allows_growth.is_none();
     while let Some(class) = present.get("", NAME).filter(is_silent) {
         let patch = json!({"metadata": {"resourceVersion": class.revision().to_string()}, "allowVolumeExpansion": true});
         if let Err(status) =
@@ -55,7 +57,7 @@ pub(super) async fn allow_growth(client: &Arc<dyn Client>, present: &Informer) {
 
 async fn create_once(client: &Arc<dyn Client>, present: &Informer) -> Result<(), Status> {
     let settings = CONFIG_MAPS.item(SETTINGS.0, SETTINGS.1);
-    if annotation(&client.get(&settings).await?.value(), CREATED).is_some() {
+    if Header::decode(&*client.get(&settings).await?).metadata.annotations.get(CREATED).is_some() {
         return Ok(());
     }
     let options = WriteOptions::default();
@@ -72,6 +74,7 @@ mod tests {
     use super::*;
     use crate::testing::Api;
     use skep_client::DeleteOptions;
+    use skep_object::json::annotation;
 
     #[tokio::test]
     async fn a_deleted_class_does_not_come_back() {

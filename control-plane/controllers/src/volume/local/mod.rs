@@ -22,7 +22,6 @@ use serde_json::{Value, json};
 use skep_client::{
     Client, ClientExt, Collection, DeleteOptions, Indexer, Informer, Patch, Recorder, Reference, WriteOptions,
 };
-use skep_object::json::{annotation, text};
 use skep_object::local_volumes::{self, render_requests};
 use skep_object::volume::class_of;
 use skep_object::well_known::SELECTED_NODE;
@@ -30,10 +29,11 @@ use skep_object::{Object, Status};
 use skep_views::collections::{
     CSI_STORAGE_CAPACITIES, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, STORAGE_CLASSES,
 };
-use skep_views::{PersistentVolume, PersistentVolumeClaim, StorageClass, View};
+use skep_views::{FromTree, Header, PersistentVolume, PersistentVolumeClaim, StorageClass, Text, View};
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
+use terms::{Class, LocalVolume};
 
 const NAME: &str = crate::LOCAL_VOLUMES;
 
@@ -76,17 +76,26 @@ struct Controller {
     progress: Mutex<HashMap<String, Progress>>,
 }
 
-/// A reference for events. `meta` has the namespace, name and UID: the object's metadata, or a reference to it.
-fn reference(kind: &str, meta: &Value) -> Reference {
-    let field = |key: &str| meta.get(key).and_then(Value::as_str).unwrap_or_default().to_owned();
-    Reference {
-        api_version: "v1".to_owned(),
-        kind: kind.to_owned(),
-        namespace: field("namespace"),
-        name: field("name"),
-        uid: field("uid"),
-        field_path: String::new(),
-    }
+const CLAIM: &str = "PersistentVolumeClaim";
+const VOLUME: &str = "PersistentVolume";
+
+/// A reference for events, from the namespace, name and UID.
+fn named(kind: &str, names: [Text; 3]) -> Reference {
+    let [namespace, name, uid] = names.map(|text| text.to_string());
+    let (api_version, kind) = ("v1".to_owned(), kind.to_owned());
+    Reference { api_version, kind, namespace, name, uid, field_path: String::new() }
+}
+
+/// The reference to a claim or volume.
+fn reference(kind: &str, tree: &Value) -> Reference {
+    let meta = Header::from_tree(tree).metadata;
+    named(kind, [meta.namespace, meta.name, meta.uid])
+}
+
+/// The reference to the claim of a volume.
+fn claim_of(volume: &Value) -> Reference {
+    let claim = LocalVolume::from_tree(volume).spec.claim;
+    named(CLAIM, [claim.namespace, claim.name, claim.uid])
 }
 
 fn is_own_class(class: &Object) -> bool {
@@ -120,12 +129,12 @@ impl Controller {
             // The index may be older than the informer.
             let is_here = |claim: &Arc<Object>| node_of_claim(claim).as_deref() == Some(node);
             let tree = self.claims.informer.get(&key.namespace, &key.name).filter(is_here)?.value();
-            let class = self.classes.get("", class_of(&tree)).map(|class| class.value());
+            let class = self.classes.get("", class_of(&tree)).map(|class| Class::decode(&class));
             Some(Claim { tree, class })
         };
         let volume = |key: &Key| {
             let tree = self.volumes.informer.get("", &key.name)?.value();
-            let of = reference("PersistentVolumeClaim", &tree["spec"]["claimRef"]);
+            let of = claim_of(&tree);
             let claim = self
                 .claims
                 .informer
@@ -196,8 +205,9 @@ impl Controller {
         let options = WriteOptions::default();
         match action {
             Action::Create(volume) => {
-                let about = reference("PersistentVolumeClaim", &volume["spec"]["claimRef"]);
-                let message = format!("Successfully provisioned volume {}", text(&volume, "/metadata/name"));
+                let about = claim_of(&volume);
+                let message =
+                    format!("Successfully provisioned volume {}", LocalVolume::from_tree(&volume).name);
                 match self.client.create(&PERSISTENT_VOLUMES, volume, &options).await {
                     Ok(written) => self.volumes.wrote(key, &written),
                     Err(status) if status.is_already_exists() => {}
@@ -211,7 +221,7 @@ impl Controller {
             }
             Action::Update(volume) => self.update_volume(key, volume).await?,
             Action::Delete(volume) => {
-                let meta = reference("PersistentVolume", &volume["metadata"]);
+                let meta = reference(VOLUME, &volume);
                 if has_finalizer(&volume) {
                     self.update_volume(key, without_finalizer(&volume)).await?;
                 }
@@ -221,24 +231,21 @@ impl Controller {
                 )?;
             }
             Action::Purge(volume) => {
-                let revision = text(&volume, "/metadata/resourceVersion").parse().ok();
+                let meta = Header::from_tree(&volume).metadata;
+                let revision = meta.resource_version.parse().ok();
                 let unchanged = DeleteOptions { revision, ..DeleteOptions::default() };
-                let target = PERSISTENT_VOLUMES.object(text(&volume, "/metadata/name"));
+                let target = PERSISTENT_VOLUMES.object(&*meta.name);
                 self.client.delete(&target, &unchanged).await?;
-                let claim = reference("PersistentVolumeClaim", &volume["spec"]["claimRef"]);
-                let end = annotation(&volume, local_volumes::KEPT_UNTIL).unwrap_or("now");
+                let claim = claim_of(&volume);
+                let end = meta.annotations.get(local_volumes::KEPT_UNTIL).unwrap_or("now");
                 let message = format!(
                     "Deleting the data of the former claim {}/{}. It was kept until {end}, or until its node needed the room",
                     claim.namespace, claim.name
                 );
-                self.events.normal(
-                    &reference("PersistentVolume", &volume["metadata"]),
-                    "KeptDataDeleted",
-                    message,
-                );
+                self.events.normal(&reference(VOLUME, &volume), "KeptDataDeleted", message);
             }
             Action::ShowCapacity(claim, capacity) => {
-                let about = reference("PersistentVolumeClaim", &claim["metadata"]);
+                let about = reference(CLAIM, &claim);
                 let patch =
                     json!({"metadata": {"uid": about.uid}, "status": {"capacity": {"storage": capacity}}});
                 let target = PERSISTENT_VOLUME_CLAIMS.item(&about.namespace, &about.name).sub("status");
@@ -247,25 +254,25 @@ impl Controller {
                 self.events.normal(&about, "VolumeResizeSuccessful", "Resize volume succeeded");
             }
             Action::ReportGrowth(claim, why) => {
-                let about = reference("PersistentVolumeClaim", &claim["metadata"]);
+                let about = reference(CLAIM, &claim);
                 self.events.warning(&about, "VolumeResizeFailed", why);
             }
             Action::Reschedule(claim) => {
-                let (namespace, name) = (text(&claim, "/metadata/namespace"), text(&claim, "/metadata/name"));
+                let meta = Header::from_tree(&claim).metadata;
                 let patch = json!({"metadata": {
-                    "resourceVersion": claim["metadata"]["resourceVersion"],
+                    "resourceVersion": meta.resource_version,
                     "annotations": {SELECTED_NODE: null},
                 }});
-                let target = PERSISTENT_VOLUME_CLAIMS.item(namespace, name);
+                let target = PERSISTENT_VOLUME_CLAIMS.item(&meta.namespace, &meta.name);
                 let written = self.client.patch(&target, &Patch::Merge(patch), &options).await?;
                 self.claims.wrote(key, &written);
             }
             Action::ReportClaim(claim, why) => {
-                let about = reference("PersistentVolumeClaim", &claim["metadata"]);
+                let about = reference(CLAIM, &claim);
                 self.events.warning(&about, "ProvisioningFailed", why);
             }
             Action::ReportVolume(volume, why) => {
-                let about = reference("PersistentVolume", &volume["metadata"]);
+                let about = reference(VOLUME, &volume);
                 self.events.warning(&about, "VolumeFailedDelete", why);
             }
         }
@@ -273,7 +280,7 @@ impl Controller {
     }
 
     async fn update_volume(&self, key: &Key, volume: Value) -> Result<(), Status> {
-        let target = PERSISTENT_VOLUMES.object(text(&volume, "/metadata/name"));
+        let target = PERSISTENT_VOLUMES.object(&*LocalVolume::from_tree(&volume).name);
         let written = self.client.update(&target, volume, &WriteOptions::default()).await?;
         self.volumes.wrote(key, &written);
         Ok(())
@@ -281,7 +288,7 @@ impl Controller {
 
     async fn publish_capacity(&self, key: &Key, node: &Node) -> Result<(), Status> {
         let own = self.classes.filter(is_own_class);
-        let own: Vec<Value> = own.iter().map(|class| class.value()).collect();
+        let own: Vec<Class> = own.iter().map(|class| Class::decode(class)).collect();
         let present = self.capacities.informer.indexed(capacity::NAMESPACE, &BY_NODE, ("", &node.uid));
         let present: Vec<Value> = present.iter().map(|object| object.value()).collect();
         let (all, options) = (CSI_STORAGE_CAPACITIES.within(capacity::NAMESPACE), WriteOptions::default());
@@ -289,7 +296,7 @@ impl Controller {
             let written = match change {
                 capacity::Change::Create(object) => self.client.create(&all, object, &options).await?,
                 capacity::Change::Update(object) => {
-                    let target = all.object(text(&object, "/metadata/name"));
+                    let target = all.object(&*Header::from_tree(&object).metadata.name);
                     self.client.update(&target, object, &options).await?
                 }
                 capacity::Change::Delete(name) => {

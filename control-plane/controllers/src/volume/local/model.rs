@@ -1,7 +1,7 @@
 //! Nodes, claims and volumes as the plan sees them; pure functions.
 
-use super::terms;
-use crate::volume::plan::PROVISIONER;
+use super::terms::{self, Class, LocalVolume};
+use crate::volume::plan::{PROVISIONER, claim_reference};
 use serde_json::{Value, json};
 use skep_object::json::{annotation, is_deleting, list, text, texts};
 use skep_object::local_volumes::{self, LocalVolumes, NODE, Requests, Terms, read_requests};
@@ -9,7 +9,7 @@ use skep_object::quantity::QuantityFormat;
 use skep_object::volume::class_of;
 use skep_object::well_known::{HOSTNAME, PROVISIONED_BY, SELECTED_NODE};
 use skep_object::{Object, Quantity};
-use skep_views::{PersistentVolumeClaim, View};
+use skep_views::{FromTree, Header, PersistentVolumeClaim, View, VolumePhase};
 
 /// Keeps a PersistentVolume until its directory is deleted. The name is that of external provisioners.
 const FINALIZER: &str = "external-provisioner.volume.kubernetes.io/finalizer";
@@ -118,18 +118,18 @@ impl From<Value> for Volume {
 #[derive(Clone, Debug)]
 pub(super) struct Claim {
     pub(super) tree: Value,
-    pub(super) class: Option<Value>,
+    pub(super) class: Option<Class>,
 }
 
 impl Claim {
     /// The name of the volume to make.
     pub(super) fn volume_name(&self) -> String {
-        format!("pvc-{}", text(&self.tree, "/metadata/uid"))
+        format!("pvc-{}", Header::from_tree(&self.tree).metadata.uid)
     }
 
     /// What its volume gets.
     pub(super) fn terms(&self) -> Terms {
-        terms::of_claim(&self.tree, self.class.as_ref().unwrap_or(&Value::Null))
+        terms::of_claim(&self.tree, &self.class.clone().unwrap_or_default())
     }
 
     /// Why no node can make a volume for the claim, and what to change.
@@ -140,17 +140,17 @@ impl Claim {
                 "the StorageClass {name:?} does not exist: create it, or recreate the claim with another one"
             ));
         };
-        if text(class, "/volumeBindingMode") != "WaitForFirstConsumer" {
+        if class.binding_mode != "WaitForFirstConsumer" {
             return Some(format!(
                 "a local volume is made on the node of its first pod: recreate the StorageClass {:?} with volumeBindingMode: \
                  WaitForFirstConsumer",
-                text(class, "/metadata/name")
+                class.name
             ));
         }
         if let Some(why) = terms::wrong_parameter(class) {
             return Some(why);
         }
-        if text(&self.tree, "/spec/volumeMode") == "Block" {
+        if PersistentVolumeClaim::from_tree(&self.tree).mode() == "Block" {
             return Some(
                 "local volumes are directories, not block devices: recreate the claim with volumeMode: Filesystem, or with \
                  another StorageClass"
@@ -177,8 +177,8 @@ impl Claim {
     /// The PersistentVolume for a directory that the node has made.
     pub(super) fn volume(&self, node: &Node, directory: &LocalVolumes) -> Value {
         let (claim, name) = (&self.tree, self.volume_name());
-        let class = self.class.as_ref().unwrap_or(&Value::Null);
-        let policy = match text(class, "/reclaimPolicy") {
+        let class = &self.class.clone().unwrap_or_default();
+        let policy = match class.reclaim_policy.as_str() {
             "" => "Delete",
             policy => policy,
         };
@@ -197,43 +197,39 @@ impl Claim {
                 "persistentVolumeReclaimPolicy": policy,
                 "local": {"path": path_in(directory, &name)},
                 "nodeAffinity": {"required": {"nodeSelectorTerms": [{"matchExpressions": [here]}]}},
-                "claimRef": {
-                    "kind": "PersistentVolumeClaim", "apiVersion": "v1",
-                    "namespace": text(claim, "/metadata/namespace"), "name": text(claim, "/metadata/name"),
-                    "uid": text(claim, "/metadata/uid"), "resourceVersion": text(claim, "/metadata/resourceVersion"),
-                },
+                "claimRef": claim_reference(&Header::from_tree(claim).metadata),
             },
         });
-        if let Some(options) = class.get("mountOptions").filter(|options| !options.is_null()) {
-            volume["spec"]["mountOptions"] = options.clone();
+        if let Some(options) = &class.mount_options {
+            volume["spec"]["mountOptions"] = json!(options);
         }
         with_finalizer(&volume).unwrap_or(volume)
     }
 }
 
-fn deletes_data(volume: &Value) -> bool {
-    text(volume, "/spec/persistentVolumeReclaimPolicy") == "Delete"
+fn deletes_data(volume: &LocalVolume) -> bool {
+    volume.spec.reclaim_policy == "Delete"
 }
 
 /// Whether the data of a volume is kept only for a while, because its claim is gone. A reference without a UID reserves it for a new one.
-pub(super) fn is_released(volume: &Value) -> bool {
-    node_of_volume(volume).is_some()
-        && deletes_data(volume)
-        && text(volume, "/status/phase") == "Released"
-        && !text(volume, "/spec/claimRef/uid").is_empty()
+pub(super) fn is_released(tree: &Value) -> bool {
+    let volume = LocalVolume::from_tree(tree);
+    let has_lost_claim = volume.phase == VolumePhase::Released && !volume.spec.claim.uid.is_empty();
+    node_of_volume(tree).is_some() && deletes_data(&volume) && has_lost_claim
 }
 
 /// Whether the data of a volume shall be deleted now: it has no claim, and is being deleted.
-pub(super) fn is_purged(volume: &Value) -> bool {
-    node_of_volume(volume).is_some()
-        && deletes_data(volume)
-        && is_deleting(volume)
-        && matches!(text(volume, "/status/phase"), "Released" | "Available")
+pub(super) fn is_purged(tree: &Value) -> bool {
+    if node_of_volume(tree).is_none() || !is_deleting(tree) {
+        return false;
+    }
+    let volume = LocalVolume::from_tree(tree);
+    deletes_data(&volume) && matches!(volume.phase, VolumePhase::Released | VolumePhase::Available)
 }
 
 /// The volume with the finalizer if its data is deleted with it, or without it if the data stays; `None` if nothing changes.
 pub(super) fn with_finalizer(volume: &Value) -> Option<Value> {
-    let (needs, has) = (deletes_data(volume), has_finalizer(volume));
+    let (needs, has) = (deletes_data(&LocalVolume::from_tree(volume)), has_finalizer(volume));
     // None can be added to an object that is being deleted, and nobody would remove that of another provisioner's volume.
     if needs == has || (needs && (is_deleting(volume) || node_of_volume(volume).is_none())) {
         return None;

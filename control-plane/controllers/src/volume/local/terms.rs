@@ -1,68 +1,100 @@
 //! The size of a volume, and how long its data outlives its claim; pure functions.
 
+use crate::objects::annotate;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Map, Value};
+use skep_object::Quantity;
 use skep_object::duration::parse_signed;
-use skep_object::json::{annotation, list, text};
+use skep_object::json::annotation;
 use skep_object::local_volumes::{ENFORCE_SIZE, KEPT_UNTIL, OVERCOMMIT, TERMS, Terms};
-use skep_object::validation::resources::quantity;
+use skep_views::{FromTree, Header, PersistentVolumeClaim, Reference, Text, TextMap, VolumePhase, views};
 
 /// The parameter of a StorageClass with the time for which the data of a deleted claim is kept.
 const KEEP: &str = "keepDeletedFor";
 /// The annotation of a PersistentVolume with that time, unless it is [`DEFAULT_KEEP`].
 const KEPT_FOR: &str = "skep.dev/keep-deleted-for";
 const DEFAULT_KEEP: SignedDuration = SignedDuration::from_hours(24);
-const REQUEST: &str = "/spec/resources/requests/storage";
-const CAPACITY: &str = "/spec/capacity/storage";
 
-fn parameter<'a>(class: &'a Value, name: &str) -> Option<&'a str> {
-    class.get("parameters")?.get(name)?.as_str()
+views! {
+    /// A StorageClass.
+    pub(super) struct Class: View {
+        name: Text = "metadata" / "name",
+        parameters: TextMap = "parameters",
+        binding_mode: Text = "volumeBindingMode",
+        reclaim_policy: Text = "reclaimPolicy",
+        mount_options: Option<Box<[Text]>> = "mountOptions",
+        allows_growth: Option<bool> = "allowVolumeExpansion",
+    }
+
+    /// A PersistentVolume.
+    pub(super) struct LocalVolume {
+        name: Text = "metadata" / "name",
+        spec: LocalSpec = "spec",
+        phase: VolumePhase = "status" / "phase",
+    }
+
+    pub(super) struct LocalSpec {
+        capacity: Option<Quantity> = "capacity" / "storage",
+        claim: Reference = "claimRef",
+        path: Text = "local" / "path",
+        reclaim_policy: Text = "persistentVolumeReclaimPolicy",
+    }
 }
 
 /// Whether a class allows claims for which a node has no room.
-pub(super) fn overcommits(class: &Value) -> bool {
-    parameter(class, OVERCOMMIT) == Some("true")
+pub(super) fn overcommits(class: &Class) -> bool {
+    class.parameters.get(OVERCOMMIT) == Some("true")
 }
 
 /// What is wrong with the parameters of a class.
-pub(super) fn wrong_parameter(class: &Value) -> Option<String> {
-    let is_wrong = |name: &&str| parameter(class, name).is_some_and(|value| value.parse::<bool>().is_err());
+pub(super) fn wrong_parameter(class: &Class) -> Option<String> {
+    let is_wrong =
+        |name: &&str| class.parameters.get(name).is_some_and(|value| value.parse::<bool>().is_err());
     let switch = [OVERCOMMIT, ENFORCE_SIZE].into_iter().find(is_wrong);
-    let time = parameter(class, KEEP).is_some_and(|value| parse_signed(value).is_err());
+    let time = class.parameters.get(KEEP).is_some_and(|value| parse_signed(value).is_err());
     let (name, right) =
         switch.zip(Some(r#""true" or "false""#)).or(time.then_some((KEEP, "a time such as 24h")))?;
     Some(format!(
         "the parameter {name} must be {right}: recreate the StorageClass {:?} with such a value",
-        text(class, "/metadata/name")
+        class.name
     ))
 }
 
-fn bytes(object: &Value, pointer: &str) -> u64 {
-    quantity(object.pointer(pointer)).and_then(|size| size.value().try_into().ok()).unwrap_or(0)
+fn bytes(size: Option<Quantity>) -> u64 {
+    size.and_then(|size| size.value().try_into().ok()).unwrap_or(0)
 }
 
-/// `namespace/name` of the metadata of a claim, or of a reference to it.
-fn claim_name(meta: &Value) -> String {
-    format!("{}/{}", text(meta, "/namespace"), text(meta, "/name"))
+fn requested(claim: &Value) -> u64 {
+    bytes(PersistentVolumeClaim::from_tree(claim).spec.requested)
+}
+
+fn capacity(volume: &Value) -> u64 {
+    bytes(LocalVolume::from_tree(volume).spec.capacity)
+}
+
+/// `namespace/name` of the claim of a volume.
+fn claim_name(volume: &Value) -> String {
+    let claim = LocalVolume::from_tree(volume).spec.claim;
+    format!("{}/{}", claim.namespace, claim.name)
 }
 
 /// The terms of a new volume.
-pub(super) fn of_claim(claim: &Value, class: &Value) -> Terms {
+pub(super) fn of_claim(claim: &Value, class: &Class) -> Terms {
+    let metadata = Header::from_tree(claim).metadata;
     Terms {
-        claim: claim_name(&claim["metadata"]),
-        size: bytes(claim, REQUEST),
-        is_limited: parameter(class, ENFORCE_SIZE) != Some("false"),
+        claim: format!("{}/{}", metadata.namespace, metadata.name),
+        size: requested(claim),
+        is_limited: class.parameters.get(ENFORCE_SIZE) != Some("false"),
         is_promised: !overcommits(class),
         is_released: false,
     }
 }
 
 /// The annotations of a new volume. The data of an ephemeral volume ends with its pod.
-pub(super) fn annotations(claim: &Value, class: &Value) -> Map<String, Value> {
-    let is_ephemeral = list(claim, "/metadata/ownerReferences")
-        .iter()
-        .any(|owner| owner["kind"] == "Pod" && owner["controller"] == true);
-    let keep = if is_ephemeral { Some("0s") } else { parameter(class, KEEP) };
+pub(super) fn annotations(claim: &Value, class: &Class) -> Map<String, Value> {
+    let owners = Header::from_tree(claim).metadata.owner_references;
+    let is_ephemeral = owners.iter().any(|owner| owner.kind == "Pod" && owner.controller);
+    let keep = if is_ephemeral { Some("0s") } else { class.parameters.get(KEEP) };
     let all = [(TERMS, of_claim(claim, class).render())]
         .into_iter()
         .chain(keep.map(|keep| (KEPT_FOR, keep.into())));
@@ -72,8 +104,8 @@ pub(super) fn annotations(claim: &Value, class: &Value) -> Map<String, Value> {
 /// The terms that a volume has. One that was made without any has no limit.
 pub(super) fn present(volume: &Value) -> Terms {
     Terms::read(volume).unwrap_or_else(|| Terms {
-        claim: claim_name(&volume["spec"]["claimRef"]),
-        size: bytes(volume, CAPACITY),
+        claim: claim_name(volume),
+        size: capacity(volume),
         is_promised: true,
         ..Terms::default()
     })
@@ -81,22 +113,23 @@ pub(super) fn present(volume: &Value) -> Terms {
 
 /// The terms that a volume should have. `claim` is the one that it is bound to.
 pub(super) fn wanted(volume: &Value, claim: Option<&Value>, is_released: bool) -> Terms {
-    let size = bytes(volume, CAPACITY).max(claim.map_or(0, |claim| bytes(claim, REQUEST)));
-    Terms { claim: claim_name(&volume["spec"]["claimRef"]), size, is_released, ..present(volume) }
+    let size = capacity(volume).max(claim.map_or(0, requested));
+    Terms { claim: claim_name(volume), size, is_released, ..present(volume) }
 }
 
 /// The volume after its node has accepted these terms.
 pub(super) fn apply(volume: &mut Value, terms: &Terms) {
-    volume["metadata"]["annotations"][TERMS] = terms.render().into();
-    if terms.size > bytes(volume, CAPACITY) {
+    annotate(volume, TERMS, terms.render());
+    if terms.size > capacity(volume) {
         volume["spec"]["capacity"]["storage"] = super::model::size_text(terms.size).into();
     }
 }
 
 /// The capacity of a volume, if its claim shows a smaller one.
 pub(super) fn unreported<'a>(volume: &'a Value, claim: &Value) -> Option<&'a Value> {
-    let is_behind = (1..bytes(volume, CAPACITY)).contains(&bytes(claim, "/status/capacity/storage"));
-    volume.pointer(CAPACITY).filter(|_| is_behind)
+    let shown = bytes(PersistentVolumeClaim::from_tree(claim).status.capacity);
+    let is_behind = (1..capacity(volume)).contains(&shown);
+    volume.pointer("/spec/capacity/storage").filter(|_| is_behind)
 }
 
 /// The time that a volume names for the deletion of its data.

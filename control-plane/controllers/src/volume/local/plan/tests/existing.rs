@@ -138,7 +138,7 @@ fn a_volume_without_terms_gets_no_limit() {
 fn a_class_can_allow_more_than_there_is() {
     let mut large = claim();
     large.tree["spec"]["resources"]["requests"]["storage"] = "1Ti".into();
-    large.class.as_mut().unwrap()["parameters"] = json!({"allowOvercommit": "true"});
+    large.class.as_mut().unwrap().parameters = view(&json!({"allowOvercommit": "true"}));
     let terms = Terms { size: 1 << 40, is_promised: false, ..claim().terms() };
     assert_eq!(
         next(&Plan::default(), &[], &[large], &[]).requests,
@@ -203,7 +203,7 @@ fn the_oldest_data_makes_room_first_and_alone() {
 fn ephemeral_volumes_and_classes_that_say_so_keep_no_data() {
     let (mut ephemeral, mut brief) = (claim(), claim());
     ephemeral.tree["metadata"]["ownerReferences"] = json!([{"kind": "Pod", "controller": true}]);
-    brief.class.as_mut().unwrap()["parameters"] = json!({"keepDeletedFor": "0s"});
+    brief.class.as_mut().unwrap().parameters = view(&json!({"keepDeletedFor": "0s"}));
     for claim in [ephemeral, brief] {
         let mut volume = claim.volume(&node(&[]), node(&[]).directory.as_ref().unwrap());
         volume["status"] = json!({"phase": "Released"});

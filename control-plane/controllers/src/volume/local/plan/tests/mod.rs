@@ -1,9 +1,11 @@
 use super::*;
+use crate::testing::view;
 use crate::volume::local::model::{
     has_finalizer, is_elsewhere, is_released, with_finalizer, without_finalizer,
 };
 use crate::volume::plan::PROVISIONER;
 use serde_json::json;
+use skep_object::json::text;
 use skep_object::local_volumes::{self, LocalVolumes};
 use skep_object::well_known::SELECTED_NODE;
 
@@ -38,8 +40,10 @@ fn claim() -> Claim {
             "spec": {"storageClassName": "skep-local", "accessModes": ["ReadWriteOnce"], "volumeMode": "Filesystem",
                 "resources": {"requests": {"storage": "2Gi"}}},
         }),
-        class: Some(json!({"metadata": {"name": "skep-local"}, "volumeBindingMode": "WaitForFirstConsumer",
-            "reclaimPolicy": "Delete", "mountOptions": ["noatime"]})),
+        class: Some(view(
+            &json!({"metadata": {"name": "skep-local"}, "volumeBindingMode": "WaitForFirstConsumer",
+            "reclaimPolicy": "Delete", "mountOptions": ["noatime"]}),
+        )),
     }
 }
 
@@ -178,13 +182,13 @@ fn unsupported_claims_are_refused_with_a_remedy() {
     let mut single = claim();
     single.tree["spec"]["accessModes"] = json!(["ReadWriteOncePod"]);
     assert_eq!(single.problem(), None);
-    let immediate = Claim { class: Some(json!({"volumeBindingMode": "Immediate"})), ..claim() };
+    let immediate = Claim { class: Some(view(&json!({"volumeBindingMode": "Immediate"}))), ..claim() };
     assert!(immediate.problem().unwrap().contains("WaitForFirstConsumer"));
     for (name, right) in
         [("allowOvercommit", "\"true\" or"), ("enforceSize", "\"true\" or"), ("keepDeletedFor", "24h")]
     {
         let mut wrong = claim();
-        wrong.class.as_mut().unwrap()["parameters"] = json!({name: "yes"});
+        wrong.class.as_mut().unwrap().parameters = view(&json!({name: "yes"}));
         assert!(wrong.problem().is_some_and(|why| why.contains(name) && why.contains(right)), "{name}");
     }
     assert!(Claim { class: None, ..claim() }.problem().unwrap().contains("\"skep-local\" does not exist"));
