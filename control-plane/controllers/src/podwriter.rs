@@ -126,11 +126,8 @@ impl PodWriter {
 
     /// Patches a pod if it still exists.
     pub(crate) async fn patch(&self, key: &Key, name: &str, patch: Value) -> Result<(), Status> {
-        record_write(
-            &self.writes,
-            key,
-            self.client.patch(&pod(key, name), &Patch::Strategic(patch), &WriteOptions::default()).await,
-        )
+        let (patch, options) = (Patch::Strategic(patch), WriteOptions::default());
+        record_write(&self.writes, key, self.client.patch(&pod(key, name), &patch, &options).await)
     }
 }
 

@@ -1,10 +1,10 @@
 //! What the reconcile functions of controllers share: their start, writes whose failure may not matter, and events.
 
 use crate::runtime::{Key, ObservedWrites, Outcome, Queue, work};
-use serde_json::{Value};
+use serde_json::Value;
 use skep_client::{Client, Collection, Recorder, Reference, WriteOptions};
 use skep_object::{Object, Status};
-use std::sync::{Arc};
+use std::sync::Arc;
 
 /// Starts workers as [`work`] does. Each reconcile gets a clone of the controller.
 pub(crate) fn work_with<C, Fut>(

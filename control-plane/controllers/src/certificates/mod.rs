@@ -121,13 +121,8 @@ impl Worker {
             // Recorded before the Node is read, so that no change of it is missed.
             let known = self.waiting.lock().insert(key.name.clone(), node.clone()).is_some();
             let object = self.nodes.get("", &node).map(NodeObject::new);
-            match nodes::approval(
-                &request,
-                &csr,
-                &node,
-                object.as_ref(),
-                &self.foreign_addresses(&csr, &node),
-            ) {
+            let foreign = self.foreign_addresses(&csr, &node);
+            match nodes::approval(&request, &csr, &node, object.as_ref(), &foreign) {
                 Ok(message) => {
                     plan::add_condition(&mut tree, "Approved", "AutoApproved", message);
                     return self.write(key, "approval", tree).await;

@@ -6,8 +6,8 @@ mod plan;
 mod request;
 
 use crate::Context;
-use crate::reconcile::ignore_missing;
-use crate::runtime::{CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, concerns, enqueue, work};
+use crate::reconcile::{ignore_missing, work_with};
+use crate::runtime::{CACHE_RETRY, Key, ObservedWrites, Outcome, Queue, concerns, enqueue};
 use jiff::Timestamp;
 use model::{
     Cluster, MANAGER, Node, POOL_MANAGER, Service, addresses_of_node, nodes_of_endpoints, reported_ports,
@@ -156,11 +156,8 @@ pub(crate) fn start(context: &Context) {
             if matters { all() } else { Vec::new() }
         });
     }
-    work("load-balancer", &queue, 1, move |key| {
-        let controller = controller.clone();
-        async move {
-            if key.name.is_empty() { controller.reconcile().await } else { controller.ask(&key.name).await }
-        }
+    work_with("load-balancer", &queue, 1, &controller, |it, key| async move {
+        if key.name.is_empty() { it.reconcile().await } else { it.ask(&key.name).await }
     });
 }
 
@@ -340,14 +337,8 @@ impl Controller {
             return Ok(());
         }
         let target = address_pools().object(usage.pool.as_str()).sub("status");
-        match self
-            .client
-            .patch(&target, &Patch::Merge(json!({"status": status})), &WriteOptions::default())
-            .await
-        {
-            Err(status) if !status.is_not_found() => Err(status),
-            _ => Ok(()),
-        }
+        let patch = Patch::Merge(json!({"status": status}));
+        ignore_missing(self.client.patch(&target, &patch, &WriteOptions::default()).await)
     }
 }
 

@@ -2,7 +2,8 @@
 
 use super::ranges::{Allocator, Ranges, short_family};
 use crate::Context;
-use crate::runtime::{Key, Outcome, Queue, enqueue, work};
+use crate::reconcile::work_with;
+use crate::runtime::{Key, Outcome, Queue, enqueue};
 use parking_lot::Mutex;
 use serde_json::json;
 use skep_client::pod_cidrs::{self, CONFIG_MAP, NAMESPACE};
@@ -63,12 +64,9 @@ pub(crate) fn start(context: &Context) {
     enqueue(&controller.config_maps, &queue, move |change| recorder.record_added(change));
     let controller = Arc::new(controller);
     *RUNNING.lock() = Arc::downgrade(&controller);
-    work("node-ipam", &queue, WORKERS, move |key| {
-        let controller = controller.clone();
-        async move {
-            controller.config_maps.synced().await;
-            if key == settings_key() { controller.warn().await } else { controller.reconcile(&key).await }
-        }
+    work_with("node-ipam", &queue, WORKERS, &controller, |it, key| async move {
+        it.config_maps.synced().await;
+        if key == settings_key() { it.warn().await } else { it.reconcile(&key).await }
     });
 }
 

@@ -181,7 +181,10 @@ impl Set {
 
     /// Adds a pod's claims to its volumes, replacing those with the same name.
     fn mount(&self, spec: &mut Value, ordinal: i64) {
-        let volume = |(claim, template): (String, &ClaimTemplate)| json!({"name": template.metadata.name, "persistentVolumeClaim": {"claimName": claim}});
+        let volume = |(claim, template): (String, &ClaimTemplate)| {
+            let name = &template.metadata.name;
+            json!({"name": name, "persistentVolumeClaim": {"claimName": claim}})
+        };
         let mut volumes: Vec<Value> = self.claim_names(ordinal).map(volume).collect();
         if volumes.is_empty() {
             return;

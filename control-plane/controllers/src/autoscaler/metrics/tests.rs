@@ -5,9 +5,8 @@ use serde_json::json;
 use skep_object::Reason;
 
 fn item(name: &str, containers: Value) -> PodMetrics {
-    view(
-        &json!({"metadata": {"name": name}, "timestamp": "2026-05-01T12:00:00Z", "window": "30s", "containers": containers}),
-    )
+    let (metadata, time) = (json!({"name": name}), "2026-05-01T12:00:00Z");
+    view(&json!({"metadata": metadata, "timestamp": time, "window": "30s", "containers": containers}))
 }
 
 #[test]
