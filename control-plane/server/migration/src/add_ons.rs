@@ -1,8 +1,9 @@
 //! The parts of the old cluster that Skep has itself, as tables.
 
-use serde_json::Value;
-use skep_object::json::{annotation, is_deleting, list, text};
-use skep_object::well_known::{ENDPOINTS_MANAGED_BY, SLICE_MANAGED_BY};
+use crate::views::{ApiServiceSpec, Seen, Webhooks};
+use skep_object::json::is_deleting;
+use skep_object::well_known::{ENDPOINTS_MANAGED_BY, SERVICE_NAME, SLICE_MANAGED_BY};
+use skep_views::Reference;
 
 pub(crate) const SERVICE_LB: &str = "ServiceLB is replaced by the setting `load-balancer: nodes`.";
 pub(crate) const NETWORK: &str =
@@ -74,23 +75,17 @@ pub(crate) fn is_among(patterns: &str, name: &str) -> bool {
     })
 }
 
-fn key(object: &Value, at: &str) -> String {
-    format!("{}/{}", text(object, &format!("{at}/namespace")), text(object, &format!("{at}/name")))
-}
-
 /// What replaces an object of a built-in kind, if it is part of such an add-on.
-pub(crate) fn replacement(object: &Value) -> Option<&'static str> {
-    let key = match text(object, "kind") {
+pub(crate) fn replacement(object: &Seen) -> Option<&'static str> {
+    let key_of = |service: &Reference| format!("{}/{}", service.namespace, service.name);
+    let key = match &*object.kind {
         "Deployment" | "DaemonSet" | "Service" | "Endpoints" | "PodDisruptionBudget" => {
-            key(object, "/metadata")
+            format!("{}/{}", object.namespace(), object.name())
         }
-        "EndpointSlice" => {
-            let service = object["metadata"]["labels"][skep_object::well_known::SERVICE_NAME].as_str()?;
-            format!("{}/{service}", text(object, "/metadata/namespace"))
-        }
-        "APIService" => key(object, "/spec/service"),
+        "EndpointSlice" => format!("{}/{}", object.namespace(), object.label(SERVICE_NAME)?),
+        "APIService" => key_of(&object.spec::<ApiServiceSpec>().service?),
         "MutatingWebhookConfiguration" | "ValidatingWebhookConfiguration" => {
-            key(object, "/webhooks/0/clientConfig/service")
+            key_of(object.read::<Webhooks>().webhooks.first()?.service.as_ref()?)
         }
         _ => return None,
     };
@@ -98,27 +93,24 @@ pub(crate) fn replacement(object: &Value) -> Option<&'static str> {
 }
 
 /// Whether the new cluster makes an object of a built-in kind anew, or has no use for it.
-pub(crate) fn is_made_anew(object: &Value) -> bool {
-    let (kind, key, labels) = (text(object, "kind"), key(object, "/metadata"), &object["metadata"]["labels"]);
+pub(crate) fn is_made_anew(object: &Seen) -> bool {
+    let (kind, key) = (&*object.kind, format!("{}/{}", object.namespace(), object.name()));
     let is_listed = |(of, patterns): &(&str, &str)| is_among(of, kind) && is_among(patterns, &key);
     OF_CONTROL_PLANE.iter().any(is_listed)
         || match kind {
             // They name the old cluster's keys and resource versions.
             "PodCertificateRequest" | "StorageVersionMigration" => true,
-            "APIService" => !object["spec"]["service"].is_object(),
+            "APIService" => object.spec::<ApiServiceSpec>().service.is_none(),
             "FlowSchema" | "PriorityLevelConfiguration" => {
-                annotation(object, "apf.kubernetes.io/autoupdate-spec") == Some("true")
+                object.annotation("apf.kubernetes.io/autoupdate-spec") == Some("true")
             }
-            "Endpoints" => labels[ENDPOINTS_MANAGED_BY].is_string(),
-            "EndpointSlice" => labels[SLICE_MANAGED_BY]
-                .as_str()
-                .is_some_and(|manager| manager.ends_with("-controller.k8s.io")),
+            "Endpoints" => object.label(ENDPOINTS_MANAGED_BY).is_some(),
+            "EndpointSlice" => {
+                object.label(SLICE_MANAGED_BY).is_some_and(|manager| manager.ends_with("-controller.k8s.io"))
+            }
             "Pod" => {
-                let owner = list(object, "/metadata/ownerReferences")
-                    .iter()
-                    .find(|owner| owner["controller"] == true);
-                let owner = owner.map(|owner| (text(owner, "apiVersion"), text(owner, "kind")));
-                is_deleting(object)
+                let owner = object.controller().map(|owner| (&*owner.api_version, &*owner.kind));
+                is_deleting(&object.tree)
                     || matches!(owner, Some(("apps/v1", _) | ("v1", "Node" | "ReplicationController")))
             }
             _ => false,

@@ -1,12 +1,12 @@
 //! The flags and configuration of the old cluster's programs, as far as its objects show them. `skep-foreign` judges each.
 
 use crate::add_ons::is_among;
+use crate::views::{PodSpec, Seen};
 use crate::{Options, Report, Settings};
-use serde_json::Value;
 use skep_foreign::{Finding, Program, Translation, Verdict};
 use skep_object::decode::{Format, decode};
-use skep_object::json::{annotation, text, texts};
 use skep_settings::{Scope, pod_network};
+use skep_views::{FromTree, Text, views};
 use std::collections::BTreeMap;
 
 /// The static pods of a control plane that configure nothing that Skep has.
@@ -17,6 +17,14 @@ const OWN_KEYS: &str = "*/ca.crt */apiserver.crt */apiserver.key */sa.key */sa.p
 const SETTLED: &str = "node-labels register-with-taints pod-network service-proxy";
 /// Settings of a machine for which Skep usually finds a good value itself.
 const OPTIONAL: &str = "advertise-address container-runtime-endpoint node-ip node-name resolv-conf";
+
+views! {
+    /// The configuration of kubeadm, of the kubelet or of kube-proxy.
+    struct Document {
+        kind: Text = "kind",
+        endpoint: Text = "controlPlaneEndpoint",
+    }
+}
 
 /// What was seen of the programs.
 #[derive(Debug, Default)]
@@ -33,15 +41,14 @@ pub(crate) struct Flags {
 
 impl Flags {
     /// Notes what an object of a built-in kind says.
-    pub(crate) fn see(&mut self, object: &Value, name: &str, report: &mut Report) {
-        let is_readable = match ["/kind", "/metadata/namespace", "/metadata/name"].map(|at| text(object, at))
-        {
+    pub(crate) fn see(&mut self, object: &Seen, name: &str, report: &mut Report) {
+        let is_readable = match [&*object.kind, object.namespace(), object.name()] {
             ["Node", ..] => ["k3s", "rke2"].iter().all(|of| self.node(object, of, name, report).is_some()),
             ["ConfigMap", "kube-system", "kubeadm-config" | "kubelet-config" | "kube-proxy"] => {
                 self.documents(object, name, report).is_some()
             }
             ["ConfigMap", "kube-system", "skep-config"] => return self.is_skep = true,
-            ["Pod", ..] if annotation(object, "kubernetes.io/config.mirror").is_some() => {
+            ["Pod", ..] if object.annotation("kubernetes.io/config.mirror").is_some() => {
                 return self.static_pod(object, name, report);
             }
             _ => true,
@@ -52,10 +59,10 @@ impl Flags {
         }
     }
 
-    fn node(&mut self, node: &Value, program: &str, name: &str, report: &mut Report) -> Option<()> {
-        let Some(words) = annotation(node, &format!("{program}.io/node-args")) else { return Some(()) };
+    fn node(&mut self, node: &Seen, program: &str, name: &str, report: &mut Report) -> Option<()> {
+        let Some(words) = node.annotation(&format!("{program}.io/node-args")) else { return Some(()) };
         let words: Vec<String> = serde_json::from_str(words).ok()?;
-        let variables = annotation(node, &format!("{program}.io/node-env")).unwrap_or("{}");
+        let variables = node.annotation(&format!("{program}.io/node-env")).unwrap_or("{}");
         let translation = self.translations.entry(name.to_owned()).or_default();
         for (name, value) in serde_json::from_str::<BTreeMap<String, String>>(variables).ok()? {
             // Some versions set it themselves, to the folder of their programs.
@@ -76,10 +83,10 @@ impl Flags {
         Some(())
     }
 
-    fn documents(&mut self, map: &Value, name: &str, report: &mut Report) -> Option<()> {
-        for yaml in map["data"].as_object()?.values() {
+    fn documents(&mut self, map: &Seen, name: &str, report: &mut Report) -> Option<()> {
+        for yaml in map.tree["data"].as_object()?.values() {
             let document = decode(yaml.as_str()?.as_bytes(), Format::Yaml).ok()?.value;
-            let kind = text(&document, "kind");
+            let Document { kind, endpoint } = Document::from_tree(&document);
             if kind.ends_with("Configuration") {
                 self.translations.entry(name.to_owned()).or_default().document(&document);
             }
@@ -88,16 +95,16 @@ impl Flags {
                             with `skep config`.";
                 report.change(text, name);
             }
-            if let Some(address) = document["controlPlaneEndpoint"].as_str().filter(|one| !one.is_empty()) {
+            if !endpoint.is_empty() {
                 let text = "To keep this address of the API, give the servers tls-san or api-address.";
-                report.change(text, address);
+                report.change(text, &endpoint);
             }
         }
         Some(())
     }
 
-    fn static_pod(&mut self, pod: &Value, name: &str, report: &mut Report) {
-        let own_name = text(pod, "/metadata/name");
+    fn static_pod(&mut self, pod: &Seen, name: &str, report: &mut Report) {
+        let (own_name, spec) = (pod.name(), pod.spec::<PodSpec>());
         self.has_proxy |= own_name.starts_with("kube-proxy-");
         let program = match own_name {
             _ if own_name.starts_with("kube-apiserver-") => Program::ApiServer,
@@ -106,14 +113,14 @@ impl Flags {
             _ if is_among(OTHER_PARTS, own_name) => return,
             _ => return report.problem("Static pods are not imported. Copy those that you need to the new /etc/kubernetes/manifests.", name),
         };
-        let words = ["command", "args"].map(|field| texts(&pod["spec"]["containers"][0], field)).concat();
-        let mut flags = skep_foreign::flags(&Vec::from_iter(words.into_iter().map(str::to_owned)));
+        let words = spec.containers.first().map(|first| [&*first.command, &*first.args].concat());
+        let mut flags = skep_foreign::flags(&words.unwrap_or_default());
         flags.retain(|(name, value)| name.starts_with("oidc-") || !is_among(OWN_KEYS, value));
         // The headers of the front proxy belong to its keys.
         let is_own_proxy = !flags.iter().any(|(name, _)| name == "requestheader-client-ca-file");
         flags.retain(|(name, _)| !(is_own_proxy && name.starts_with("requestheader-")));
         let words: Vec<String> = flags.iter().map(|(name, value)| format!("--{name}={value}")).collect();
-        let node = format!("Node {}", text(pod, "/spec/nodeName"));
+        let node = format!("Node {}", spec.node_name);
         self.translations.entry(node).or_default().arguments(program, &words);
         self.knows_server |= program == Program::ApiServer;
     }

@@ -16,6 +16,7 @@ mod source;
 mod target;
 #[cfg(test)]
 mod tests;
+mod views;
 
 pub use report::{Report, item as list_item};
 

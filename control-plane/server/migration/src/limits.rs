@@ -2,10 +2,12 @@
 
 use crate::add_ons::is_among;
 use crate::report::name_of;
+use crate::views::{CiliumConfig, PodSpec, Seen, Volume, Webhook, WebhookRule, Webhooks, Whole, Workload};
 use crate::{Report, balancers};
-use serde_json::Value;
 use skep_foreign::replaced;
-use skep_object::json::{annotation, at, is_deleting, list, text, texts};
+use skep_object::json::is_deleting;
+use skep_views::ingress::IngressSpec;
+use skep_views::{Text, views};
 
 /// The sources of volumes that the agent mounts, and the other fields of volumes.
 const VOLUME_FIELDS: &str = "configMap csi downwardAPI emptyDir ephemeral hostPath image local nfs persistentVolumeClaim projected \
@@ -24,35 +26,66 @@ const STATE: &str = "AntreaAgentInfo AntreaControllerInfo BlockAffinity CiliumBG
 /// The kinds that configure a pod network as a whole, and that every cluster with it has.
 const CONFIGURATION: &str =
     "APIServer FelixConfiguration Goldmane IPPool Installation KubeControllersConfiguration Whisker";
-/// Where workloads have the spec of their pods.
-const POD_SPECS: [&str; 3] = ["/spec", "/spec/template/spec", "/spec/jobTemplate/spec/template/spec"];
 /// What the new cluster writes before it can run any pod.
 const WRITTEN_AT_START: [&str; 8] =
     ["*", "*/*", "configmaps", "endpointslices", "leases", "nodes", "secrets", "services"];
 
+views! {
+    struct CronJob {
+        job: Workload = "spec" / "jobTemplate",
+    }
+
+    /// A StatefulSet or a DaemonSet.
+    struct Rollout {
+        partition: u64 = "spec" / "updateStrategy" / "rollingUpdate" / "partition",
+        status: RolloutStatus = "status",
+    }
+
+    struct RolloutStatus {
+        replicas: u64 = "replicas",
+        updated_replicas: u64 = "updatedReplicas",
+        scheduled: u64 = "currentNumberScheduled",
+        updated_scheduled: u64 = "updatedNumberScheduled",
+    }
+
+    /// The spec of an IngressClass or of a GatewayClass.
+    struct ClassSpec {
+        of_ingresses: Text = "controller",
+        of_gateways: Text = "controllerName",
+    }
+
+    /// The ConfigMap of CoreDNS.
+    struct CoreDns {
+        corefile: Option<String> = "data" / "Corefile",
+    }
+
+    /// A Plan of Rancher's system-upgrade-controller.
+    struct UpgradePlan {
+        image: Text = "spec" / "upgrade" / "image",
+    }
+}
+
 /// Reports the problems of an object of a built-in kind. `name` is how the report calls it.
-pub(crate) fn of_built_in(object: &Value, name: &str, report: &mut Report) {
-    let (kind, spec) = (text(object, "kind"), &object["spec"]);
+pub(crate) fn of_built_in(object: &Seen, name: &str, report: &mut Report) {
+    let kind = &*object.kind;
     // Those with an owner repeat what is said about the owner.
-    let is_first = list(object, "/metadata/ownerReferences")
-        .iter()
-        .all(|owner| !matches!(text(owner, "apiVersion"), "apps/v1" | "batch/v1"));
-    let pods = POD_SPECS.iter().filter_map(|path| at(object, path)).filter(|_| is_first);
-    let volumes =
-        pods.flat_map(|pod| list(pod, "volumes")).chain((kind == "PersistentVolume").then_some(spec));
-    for source in volumes.filter_map(Value::as_object).flat_map(|fields| fields.keys()) {
+    let is_first = object.owners().all(|owner| !matches!(&*owner.api_version, "apps/v1" | "batch/v1"));
+    let pods =
+        is_first.then(|| [object.spec(), object.read::<Workload>().pod, object.read::<CronJob>().job.pod]);
+    let volume = (kind == "PersistentVolume").then(|| object.spec::<Whole<Volume>>());
+    let volumes = pods.iter().flatten().flat_map(|pod| &pod.volumes).chain(&volume);
+    for (source, _) in volumes.flat_map(Whole::fields) {
         if !is_among(VOLUME_FIELDS, source) {
             report.problem(&format!("Skep cannot mount volumes of the type {source}. Move their data to the volumes of a CSI driver first."), name);
         }
     }
-    for pod in POD_SPECS.iter().filter_map(|path| at(object, path)).filter(|_| is_first) {
+    for pod in pods.iter().flatten() {
         for (end, message) in CONTAINERD_PATHS {
-            let mut paths = list(pod, "volumes").iter().map(|volume| text(volume, "/hostPath/path"));
-            if paths.any(|path| path.trim_end_matches('/').ends_with(end)) {
+            if pod.host_paths().any(|path| path.ends_with(end)) {
                 report.problem(&format!("{message}{end}. Change these hostPath volumes."), name);
             }
         }
-        if pod["runtimeClassName"].is_string() {
+        if pod.runtime_class_name.is_some() {
             report.change("These pods need a runtime handler, which Skep's containerd must be given in /etc/skep/containerd.d.", name);
         }
     }
@@ -67,28 +100,30 @@ pub(crate) fn of_built_in(object: &Value, name: &str, report: &mut Report) {
                         the policy Retain. If you need the data, bind a new claim to the volume.";
             report.problem(text, name);
         }
-        "StatefulSet" | "DaemonSet" if has_earlier_pods(object) => {
+        "StatefulSet" | "DaemonSet" if has_earlier_pods(&object.read()) => {
             let text = "Some pods of these workloads have an earlier revision, and would start with the newest. Finish the update, or undo it.";
             report.problem(text, name);
         }
-        "Service" if object["metadata"]["labels"]["svccontroller.k3s.cattle.io/lbpool"].is_string() => {
+        "Service" if object.label("svccontroller.k3s.cattle.io/lbpool").is_some() => {
             let text = "Skep has no pools of nodes, so these Services get the addresses of all nodes that serve load balancers. Let them \
                         request an address of an AddressPool.";
             report.problem(text, name);
         }
-        "PersistentVolume" if spec["persistentVolumeReclaimPolicy"] == "Recycle" => {
+        "PersistentVolume" if volume.is_some_and(|volume| volume.reclaim_policy == "Recycle") => {
             report
                 .problem("Skep does not empty volumes with the policy Recycle. Use Retain or Delete.", name);
         }
         "MutatingWebhookConfiguration" | "ValidatingWebhookConfiguration"
-            if list(object, "webhooks").iter().any(blocks_start) =>
+            if object.read::<Webhooks>().webhooks.iter().any(blocks_start) =>
         {
             let text = "No pod runs when the new cluster starts, so these webhooks would refuse what it needs to start theirs. Set \
                         their failurePolicy to Ignore before the import, and back when their pods run.";
             report.problem(text, name);
         }
         "ConfigMap" if is_replaced("", object) => report.problem(COREFILE, name),
-        "ConfigMap" if corefile(object).is_some_and(is_customized) => report.problem(COREFILE, name),
+        "ConfigMap" if corefile(object).as_deref().is_some_and(is_customized) => {
+            report.problem(COREFILE, name)
+        }
         _ => {}
     }
 }
@@ -99,44 +134,46 @@ const COREFILE: &str =
     "Skep's DNS server reads no Corefile. Move further zones, hosts and forwarders to its settings.";
 
 /// Whether only a program that Skep replaces would obey an object.
-fn is_replaced(group: &str, object: &Value) -> bool {
-    let [kind, namespace, name] =
-        ["kind", "/metadata/namespace", "/metadata/name"].map(|path| text(object, path));
-    replaced::reader(group, kind, namespace, name).is_some()
+fn is_replaced(group: &str, object: &Seen) -> bool {
+    replaced::reader(group, &object.kind, object.namespace(), object.name()).is_some()
 }
 
 /// Whether a claim was deleted, and a pod that uses it keeps it. The claim of an ephemeral volume ends with its pod in any case.
-pub(crate) fn is_held_back(claim: &Value) -> bool {
-    is_deleting(claim) && list(claim, "/metadata/ownerReferences").iter().all(|owner| owner["kind"] != "Pod")
+pub(crate) fn is_held_back(claim: &Seen) -> bool {
+    is_deleting(&claim.tree) && claim.owners().all(|owner| owner.kind != "Pod")
 }
 
-fn has_earlier_pods(workload: &Value) -> bool {
-    let sum = |paths: [&str; 2]| paths.iter().filter_map(|path| at(workload, path)?.as_u64()).sum::<u64>();
+fn has_earlier_pods(Rollout { partition, status }: &Rollout) -> bool {
     // The pods below a partition keep their revision.
-    let staying = ["/status/updatedReplicas", "/spec/updateStrategy/rollingUpdate/partition"];
-    sum(["/status/replicas", "/status/currentNumberScheduled"])
-        > sum(staying) + workload["status"]["updatedNumberScheduled"].as_u64().unwrap_or(0)
+    status.replicas + status.scheduled > status.updated_replicas + partition + status.updated_scheduled
 }
 
-fn has_annotations(ingress: &Value) -> bool {
-    let keys = ingress["metadata"]["annotations"].as_object();
-    keys.is_some_and(|all| all.keys().any(|key| !is_among("kubectl.kubernetes.io/* meta.helm.sh/*", key)))
+fn has_annotations(ingress: &Seen) -> bool {
+    ingress
+        .metadata
+        .annotations
+        .iter()
+        .any(|(key, _)| !is_among("kubectl.kubernetes.io/* meta.helm.sh/*", key))
 }
 
 /// The configuration of the cluster's CoreDNS, if a ConfigMap has it.
-pub(crate) fn corefile(map: &Value) -> Option<&str> {
-    map["data"]["Corefile"].as_str().filter(|_| is_among("*kube-system/*coredns", &name_of(map)))
+pub(crate) fn corefile(map: &Seen) -> Option<String> {
+    map.read::<CoreDns>().corefile.filter(|_| is_among("*kube-system/*coredns", &name_of(map)))
 }
 
 /// Reports an object of any kind that needs the old pod network, which is left out.
-pub(crate) fn without_network(object: &Value, name: &str, report: &mut Report) {
-    let (kind, spec) = (text(object, "kind"), &object["spec"]);
-    let class = spec["ingressClassName"].as_str().or(annotation(object, "kubernetes.io/ingress.class"));
-    let is_of_cilium = ["controller", "controllerName"].iter().any(|at| text(spec, at).contains("cilium"));
-    match kind {
-        "IngressClass" | "GatewayClass" if is_of_cilium => report.problem(CILIUM, name),
-        "Ingress" if class == Some("cilium") => report.problem(CILIUM, name),
-        "ConfigMap" if name.ends_with("/cilium-config") && object["data"]["enable-policy"] == "always" => {
+pub(crate) fn without_network(object: &Seen, name: &str, report: &mut Report) {
+    let is_of_cilium =
+        |class: ClassSpec| class.of_ingresses.contains("cilium") || class.of_gateways.contains("cilium");
+    let has_cilium = |spec: IngressSpec| {
+        spec.class_name.as_deref().or(object.annotation("kubernetes.io/ingress.class")) == Some("cilium")
+    };
+    match &*object.kind {
+        "IngressClass" | "GatewayClass" if is_of_cilium(object.spec()) => report.problem(CILIUM, name),
+        "Ingress" if has_cilium(object.spec()) => report.problem(CILIUM, name),
+        "ConfigMap"
+            if name.ends_with("/cilium-config") && object.read::<CiliumConfig>().data.policy == "always" =>
+        {
             report.problem("Cilium refused what no policy allows. Add a ClusterNetworkPolicy for that.", name)
         }
         "DaemonSet" if writes_cni(object) && is_among(CHAINED, name) => {
@@ -151,29 +188,22 @@ pub(crate) fn without_network(object: &Value, name: &str, report: &mut Report) {
     }
 }
 
-/// The value of a variable in a container of a workload; empty if it comes from another object.
-pub(crate) fn variable<'a>(workload: &'a Value, name: &str) -> Option<&'a str> {
-    let mut all = list(workload, "/spec/template/spec/containers").iter().flat_map(|one| list(one, "env"));
-    all.find(|one| one["name"] == name).map(|one| text(one, "value"))
-}
-
-fn mounts(workload: &Value, patterns: &str) -> bool {
-    let volumes = list(workload, "/spec/template/spec/volumes");
-    volumes.iter().any(|volume| is_among(patterns, text(volume, "/hostPath/path").trim_end_matches('/')))
+fn mounts(pod: &PodSpec, patterns: &str) -> bool {
+    pod.host_paths().any(|path| is_among(patterns, path))
 }
 
 /// Whether a workload mounts the folder with the configuration of CNI.
-pub(crate) fn writes_cni(workload: &Value) -> bool {
-    mounts(workload, "*/cni/net.d */etc/cni")
+pub(crate) fn writes_cni(workload: &Seen) -> bool {
+    mounts(&workload.read::<Workload>().pod, "*/cni/net.d */etc/cni")
 }
 
 /// Reports a workload that stays, and expects the folders or the local proxy of the old distribution.
-pub(crate) fn of_kept_plugin(workload: &Value, name: &str, report: &mut Report) {
-    if mounts(workload, "/var/lib/rancher/*/cni* /var/lib/rancher/*/bin") {
+pub(crate) fn of_kept_plugin(workload: &Seen, name: &str, report: &mut Report) {
+    let pod = workload.read::<Workload>().pod;
+    if mounts(&pod, "/var/lib/rancher/*/cni* /var/lib/rancher/*/bin") {
         report.problem("Skep's containerd looks for CNI plugins in /etc/cni/net.d and /opt/cni/bin. Change these hostPath volumes.", name);
     }
-    let server = variable(workload, "KUBERNETES_SERVICE_HOST");
-    if server.is_some_and(|host| is_among("127.0.0.1 localhost", host)) {
+    if pod.variable("KUBERNETES_SERVICE_HOST").is_some_and(|host| is_among("127.0.0.1 localhost", host)) {
         let text = "Nodes have no local proxy for the API. Give these the address of a server.";
         report.problem(text, name);
     }
@@ -189,36 +219,34 @@ fn is_customized(corefile: &str) -> bool {
     })
 }
 
-fn blocks_start(webhook: &Value) -> bool {
-    let has_selector = |field: &&str| webhook[field].as_object().is_some_and(|selector| !selector.is_empty());
+fn blocks_start(webhook: &Webhook) -> bool {
     // A selector usually exempts the webhook's own pods.
-    let exempts_pods = ["namespaceSelector", "objectSelector"].iter().any(has_selector)
-        || webhook["matchConditions"].is_array();
-    let blocks = |rule: &Value| {
-        let is_built_in = |group: &&str| matches!(*group, "" | "*") || group.ends_with(".k8s.io");
+    let exempts_pods = !webhook.namespace_selector.is_empty() || webhook.match_conditions.is_some();
+    let blocks = |rule: &WebhookRule| {
+        let is_built_in = |group: &Text| matches!(&**group, "" | "*") || group.ends_with(".k8s.io");
         let is_needed =
-            |resource: &&str| WRITTEN_AT_START.contains(resource) || *resource == "pods" && !exempts_pods;
-        texts(rule, "operations").iter().any(|operation| matches!(*operation, "*" | "CREATE" | "UPDATE"))
-            && texts(rule, "apiGroups").iter().any(is_built_in)
-            && texts(rule, "resources").iter().any(is_needed)
+            |resource: &Text| WRITTEN_AT_START.contains(&&**resource) || resource == "pods" && !exempts_pods;
+        rule.operations.iter().any(|operation| matches!(&**operation, "*" | "CREATE" | "UPDATE"))
+            && rule.api_groups.iter().any(is_built_in)
+            && rule.resources.iter().any(is_needed)
     };
-    webhook["failurePolicy"] != "Ignore"
-        && webhook["clientConfig"]["service"].is_object()
-        && !has_selector(&"objectSelector")
-        && list(webhook, "rules").iter().any(blocks)
+    webhook.failure_policy != "Ignore"
+        && webhook.service.is_some()
+        && webhook.object_selector.is_empty()
+        && webhook.rules.iter().any(blocks)
 }
 
 /// Reports a custom resource of this group that nothing will act on, and returns whether it is one. `gone` says whether the pod
 /// network and MetalLB are left out.
-pub(crate) fn is_abandoned(group: &str, object: &Value, gone: [bool; 2], report: &mut Report) -> bool {
-    let (kind, name, [network, metallb]) = (text(object, "kind"), &name_of(object), gone);
+pub(crate) fn is_abandoned(group: &str, object: &Seen, gone: [bool; 2], report: &mut Report) -> bool {
+    let (kind, name, [network, metallb]) = (&*object.kind, &name_of(object), gone);
     let is_translated = is_among(balancers::KINDS, kind) || (group, kind) == ("metallb.io", "BGPPeer");
     let is_gone = network && replaced::is_of_pod_network(group) || metallb && group.ends_with("metallb.io");
     if group == "helm.cattle.io" {
         let text = "Skep has no controller for HelmCharts. Their releases go on running; upgrade them with helm, and keep their files out \
                     of the manifests folder.";
         report.change(text, name);
-    } else if group == "upgrade.cattle.io" && is_among("*k3s* *rke2*", text(object, "/spec/upgrade/image")) {
+    } else if group == "upgrade.cattle.io" && is_among("*k3s* *rke2*", &object.read::<UpgradePlan>().image) {
         report.problem("These plans would go on upgrading the old distribution, and drain nodes for it. Delete them first.", name);
     } else if !is_gone || kind == "ClusterNetworkPolicy" && group.ends_with("k8s.io") {
         return false;

@@ -1,16 +1,30 @@
 //! The network of the old cluster, as far as its objects show it.
 
 use crate::add_ons::{self, is_among};
+use crate::views::{CiliumConfig, Seen, Workload};
 use crate::{Settings, limits};
-use serde_json::Value;
 use skep_base::cidr::{self, IpNet};
-use skep_object::json::{list, text, texts};
+use skep_views::node::NodeSpec;
+use skep_views::service::ServiceSpec;
+use skep_views::{PodDetails, views};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 /// The annotations of nodes that encrypt the traffic of pods.
 const ENCRYPTED: &str = "flannel.*/backend-type=wireguard flannel.*/backend-type=ipsec projectcalico.org/WireguardPublicKey* \
                          network.cilium.io/wg-pub-key=* node.antrea.io/wireguard-public-key=*";
+
+views! {
+    /// The spec of Calico's FelixConfiguration.
+    struct FelixSpec {
+        wireguard: bool = "wireguardEnabled",
+        bpf: bool = "bpfEnabled",
+    }
+
+    struct ServiceCidrSpec {
+        cidrs: Box<[String]> = "cidrs",
+    }
+}
 
 /// What was seen of the old network.
 #[derive(Debug, Default)]
@@ -52,21 +66,28 @@ fn after<'a>(text: &'a str, word: &str) -> Option<&'a str> {
 
 impl Network {
     /// Notes what an object of any kind says about the CNI plugin.
-    pub(crate) fn see_plugin(&mut self, object: &Value) {
-        let (spec, data) = (&object["spec"], &object["data"]);
-        let mut containers = list(spec, "/template/spec/containers").iter();
-        let (is_encrypted, serves_services) = match [text(object, "kind"), text(object, "/metadata/name")] {
+    pub(crate) fn see_plugin(&mut self, object: &Seen) {
+        let pod = || object.read::<Workload>().pod;
+        let (is_encrypted, serves_services) = match [&*object.kind, object.name()] {
             ["Node", _] => {
-                let mut notes = object["metadata"]["annotations"].as_object().into_iter().flatten();
-                (notes.any(|(key, value)| is_among(ENCRYPTED, &format!("{key}={}", text(value, "")))), false)
+                let mut notes = object.metadata.annotations.iter();
+                (notes.any(|(key, value)| is_among(ENCRYPTED, &format!("{key}={value}"))), false)
             }
-            ["ConfigMap", "cilium-config"] => (
-                data["enable-wireguard"] == "true" || data["enable-ipsec"] == "true",
-                matches!(text(data, "kube-proxy-replacement"), "true" | "strict"),
-            ),
-            ["FelixConfiguration", _] => (spec["wireguardEnabled"] == true, spec["bpfEnabled"] == true),
-            ["DaemonSet", "weave-net"] => (limits::variable(object, "WEAVE_PASSWORD").is_some(), false),
-            ["DaemonSet", "antrea-agent"] => (containers.any(|one| one["name"] == "antrea-ipsec"), false),
+            ["ConfigMap", "cilium-config"] => {
+                let CiliumConfig { data } = object.read();
+                (
+                    data.wireguard == "true" || data.ipsec == "true",
+                    matches!(&*data.proxy_replacement, "true" | "strict"),
+                )
+            }
+            ["FelixConfiguration", _] => {
+                let FelixSpec { wireguard, bpf } = object.spec();
+                (wireguard, bpf)
+            }
+            ["DaemonSet", "weave-net"] => (pod().variable("WEAVE_PASSWORD").is_some(), false),
+            ["DaemonSet", "antrea-agent"] => {
+                (pod().containers.iter().any(|one| one.name == "antrea-ipsec"), false)
+            }
             _ => (false, false),
         };
         self.serves_services |= serves_services;
@@ -74,28 +95,30 @@ impl Network {
     }
 
     /// Notes what an object of a built-in kind says.
-    pub(crate) fn see(&mut self, object: &Value) {
+    pub(crate) fn see(&mut self, object: &Seen) {
         let mut state = |name, value: Option<&str>| {
             self.stated.extend(value.filter(|value| !value.is_empty()).map(|value| (name, value.to_owned())));
         };
-        match ["/kind", "/metadata/namespace", "/metadata/name"].map(|path| text(object, path)) {
+        match [&*object.kind, object.namespace(), object.name()] {
             ["ServiceCIDR", _, "kubernetes"] => {
-                state("service-cluster-ip-range", Some(&texts(object, "/spec/cidrs").join(",")))
+                state("service-cluster-ip-range", Some(&object.spec::<ServiceCidrSpec>().cidrs.join(",")))
             }
             ["ConfigMap", ..] => {
-                state("cluster-domain", limits::corefile(object).and_then(|file| after(file, "kubernetes")))
+                state("cluster-domain", after(&limits::corefile(object).unwrap_or_default(), "kubernetes"))
             }
-            ["Node", ..] => {
-                self.pods.extend(texts(object, "/spec/podCIDRs").into_iter().filter_map(cidr::parse))
-            }
-            ["Pod", ..] if object["spec"]["hostNetwork"] != true => {
-                self.in_use.extend(text(object, "/status/podIP").parse::<IpAddr>())
+            ["Node", ..] => self
+                .pods
+                .extend(object.spec::<NodeSpec>().pod_cidrs.iter().filter_map(|one| cidr::parse(one))),
+            ["Pod", ..] => {
+                let PodDetails { spec, status, .. } = object.read();
+                self.in_use.extend(status.pod_ip.parse::<IpAddr>().ok().filter(|_| !spec.host_network));
             }
             ["Service", namespace, name] => {
+                let spec: ServiceSpec = object.spec();
                 if add_ons::replacement(object) == Some(add_ons::DNS) && !name.ends_with("-metrics") {
-                    state("cluster-dns", Some(text(object, "/spec/clusterIP")).filter(|ip| *ip != "None"));
+                    state("cluster-dns", Some(&*spec.cluster_ip).filter(|ip| *ip != "None"));
                 }
-                let addresses = texts(object, "/spec/clusterIPs").into_iter();
+                let addresses = spec.cluster_ips.iter();
                 let addresses = addresses.filter_map(|ip| ip.parse::<IpAddr>().ok().map(IpNet::from));
                 let at = if (namespace, name) == ("default", "kubernetes") { 0 } else { self.services.len() };
                 self.services.splice(at..at, addresses);

@@ -5,6 +5,7 @@ use crate::flags::Flags;
 use crate::network::Network;
 use crate::report::name_of;
 use crate::source::{Form, Kind};
+use crate::views::{BalancedSpec, PodSpec, Seen, Volume};
 use crate::{Options, Record, Report, Settings, add_ons, balancers, limits};
 use anyhow::{Context, Result};
 use bytes::Bytes;
@@ -12,11 +13,14 @@ use serde_json::{Value, json};
 use skep_api::schema::{drop_unavailable, forget_empty_lists};
 use skep_api::{FieldValidation, Resource, ResourceTable};
 use skep_object::decode::{MAX_LEVELS, levels};
-use skep_object::json::{annotation, list, text};
+use skep_object::json::text;
+use skep_object::taint::Taint;
 use skep_object::well_known::{EXCLUDE_FROM_LOAD_BALANCERS as EXCLUDED, PROVISIONED_BY};
 use skep_object::{GroupResource, GroupVersionKind, Object, Status, local_volumes, token_secret};
 use skep_registry::cache::store_key;
 use skep_settings::{default_of, pod_network};
+use skep_views::node::NodeSpec;
+use skep_views::{Condition, ConditionStatus, FromTree, Header, Pod, Secret, StorageClass, Text, views};
 use std::collections::HashSet;
 
 const LOCAL_PATH: &str = "rancher.io/local-path";
@@ -31,6 +35,41 @@ const TOLERATED: &str =
 const OF_HELM: &str = "wrangler.cattle.io/on-helm-chart-remove wrangler.cattle.io/helm-controller*";
 /// If any node has this label, ServiceLB uses only those with the value `true`.
 const ENABLE_LB: &str = "svccontroller.k3s.cattle.io/enablelb";
+
+views! {
+    /// A CustomResourceDefinition.
+    struct Definition {
+        spec: DefinitionSpec = "spec",
+        conditions: Box<[Condition]> = "status" / "conditions",
+    }
+
+    struct DefinitionSpec {
+        group: String = "group",
+        names: Names = "names",
+        versions: Box<[Version]> = "versions",
+    }
+
+    struct Names {
+        plural: String = "plural",
+        kind: String = "kind",
+    }
+
+    struct Version {
+        name: String = "name",
+        served: bool = "served",
+        storage: bool = "storage",
+    }
+
+    /// A Node, as far as a cloud provider matters.
+    struct Provided {
+        id: Text = "spec" / "providerID",
+    }
+
+    /// A PersistentVolumeClaim.
+    struct Claim {
+        volume_name: Option<String> = "spec" / "volumeName",
+    }
+}
 
 /// An object that is kept and has owners.
 struct Dependent {
@@ -50,7 +89,7 @@ pub(crate) struct Plan {
     /// What replaces the add-ons that are left out.
     add_ons: HashSet<&'static str>,
     /// The objects on which the load balancers depend, as they are stored.
-    of_balancers: Vec<Value>,
+    of_balancers: Vec<Seen>,
     /// The volumes of claims that were deleted.
     endangered: HashSet<String>,
     /// UIDs of the objects that are kept.
@@ -113,13 +152,12 @@ impl Plan {
     }
 
     /// The records for an object in the new store; none if it is left out.
-    pub(crate) async fn take(&mut self, kind: &Kind, mut object: Value) -> Result<Vec<Record>> {
-        let [namespace, own_name, uid] =
-            ["namespace", "name", "uid"].map(|key| text(&object["metadata"], key).to_owned());
+    pub(crate) async fn take(&mut self, kind: &Kind, object: Value) -> Result<Vec<Record>> {
+        let mut object = Seen::new(object);
         let (name, replaces_network) = (name_of(&object), !self.keep_network);
         self.network.see_plugin(&object);
         let is_kept = match &kind.form {
-            _ if levels(&object) > MAX_LEVELS - 3 => {
+            _ if levels(&object.tree) > MAX_LEVELS - 3 => {
                 self.report.problem("These objects are nested too deeply for Skep, and are left out.", &name);
                 false
             }
@@ -128,9 +166,9 @@ impl Plan {
                 let gone = [replaces_network, self.add_ons.contains(add_ons::METALLB)];
                 // Nothing would remove them.
                 if limits::is_abandoned(&kind.gvk.group, &object, gone, &mut self.report) {
-                    remove(&mut object, "/metadata", "finalizers");
+                    remove(&mut object.tree, "/metadata", "finalizers");
                 }
-                remove(&mut object, "/metadata/finalizers", OF_HELM);
+                remove(&mut object.tree, "/metadata/finalizers", OF_HELM);
                 true
             }
             Form::Unknown => {
@@ -151,36 +189,36 @@ impl Plan {
             limits::without_network(&object, &name, &mut self.report);
         }
         if balancers::needs(&object) {
-            self.of_balancers.push(object.clone());
+            self.of_balancers.push(Seen::new(object.tree.clone()));
         }
-        let (mut resource, mut records) = (kind.resource(), Vec::new());
+        let (mut resource, mut records, mut tree) = (kind.resource(), Vec::new(), object.tree.take());
         if let Form::BuiltIn(row) = &kind.form {
             resource = row.stored_in();
             if let Some(stored) = &row.stored {
-                object = stored
+                tree = stored
                     .convert
-                    .to_stored(vec![object])
+                    .to_stored(vec![tree])
                     .await?
                     .pop()
                     .context("a conversion returned nothing")?;
             }
             if row.gvk.kind == "Service" {
-                records = skep_apiserver::alloc::records_of(&object)?;
+                records = skep_apiserver::alloc::records_of(&tree)?;
             }
         }
-        let key = Bytes::from(store_key(&resource, &namespace, &own_name));
+        let key = Bytes::from(store_key(&resource, object.namespace(), object.name()));
         // What belongs to a pod ends with it, as at any restart.
-        let owners = list(&object, "/metadata/ownerReferences").iter().filter(|owner| owner["kind"] != "Pod");
-        let owners: Vec<String> = owners.map(|owner| text(owner, "uid").to_owned()).collect();
-        records.push((key.clone(), Object::canonical(object).with_context(|| name.clone())?));
+        let owners = object.owners().filter(|owner| owner.kind != "Pod");
+        let owners: Vec<String> = owners.map(|owner| owner.uid.to_string()).collect();
+        records.push((key.clone(), Object::canonical(tree).with_context(|| name.clone())?));
         self.dependents.extend((!owners.is_empty()).then_some(Dependent { key, name, owners }));
-        self.kept.insert(uid);
+        self.kept.insert(object.metadata.uid.to_string());
         self.report.kept += 1;
         Ok(records)
     }
 
     /// Adapts an object of a built-in kind. Returns whether it is kept.
-    fn built_in(&mut self, row: &Resource, object: &mut Value, name: &str) -> bool {
+    fn built_in(&mut self, row: &Resource, object: &mut Seen, name: &str) -> bool {
         self.network.see(object);
         self.flags.see(object, name, &mut self.report);
         let mut replacement = add_ons::replacement(object);
@@ -192,11 +230,10 @@ impl Plan {
                 limits::of_kept_plugin(object, name, &mut self.report);
             }
         }
-        let owners = list(object, "/metadata/ownerReferences");
         let is_part = matches!(&*row.gvk.kind, "ReplicaSet" | "ControllerRevision")
-            && owners.iter().any(|owner| self.replaced.contains(text(owner, "uid")));
+            && object.owners().any(|owner| self.replaced.contains(&*owner.uid));
         if replacement.is_some() || is_part {
-            self.replaced.insert(text(object, "/metadata/uid").to_owned());
+            self.replaced.insert(object.metadata.uid.to_string());
             self.add_ons.extend(replacement.filter(|_| row.gvk.group == "apps"));
             replacement.filter(|_| row.gvk.group == "apps").inspect(|text| self.report.change(text, name));
             return false;
@@ -208,7 +245,7 @@ impl Plan {
         {
             return false;
         }
-        let unknown = match normalize(row, object) {
+        let unknown = match normalize(row, &mut object.tree) {
             Ok(unknown) => unknown,
             Err(_) => {
                 let text = "These objects have a field of another type than Skep expects, and are left out.";
@@ -221,7 +258,7 @@ impl Plan {
         {
             self.report.problem(&format!("Skep does not have the field {field}. It is left out."), name);
         }
-        for error in row.strategy.validate(object) {
+        for error in row.strategy.validate(&object.tree) {
             let field = without_positions(error.path.as_str());
             let text = format!("These objects are kept, but Skep would refuse new ones with their {field}.");
             self.report.problem(&text, name);
@@ -231,33 +268,29 @@ impl Plan {
     }
 
     /// Notes the kind of a definition. Returns whether Skep needs the definition, since it does not have that kind itself.
-    fn define(&mut self, definition: &mut Value, is_left_out: bool, name: &str) -> bool {
-        let [group, plural, kind] = ["group", "names/plural", "names/kind"]
-            .map(|path| text(definition, &format!("/spec/{path}")).to_owned());
+    fn define(&mut self, definition: &mut Seen, is_left_out: bool, name: &str) -> bool {
+        let Definition { spec, conditions } = definition.read();
+        let DefinitionSpec { group, names: Names { plural, kind }, versions } = spec;
         let resource = GroupResource::new(group.clone(), plural.clone());
         if self.table.rows().any(|row| row.group_resource() == resource) {
             return false;
         }
         self.defined.insert(resource);
-        let is_established = list(definition, "/status/conditions")
-            .iter()
-            .any(|one| one["type"] == "Established" && one["status"] == "True");
-        if is_left_out || !is_established {
+        if is_left_out || Condition::find(&conditions, "Established", ConditionStatus::True).is_none() {
             return true;
         }
         // The storage version needs no conversion.
-        let served = list(definition, "/spec/versions").iter().filter(|version| version["served"] == true);
-        let Some(version) =
-            served.max_by_key(|version| version["storage"] == true).map(|version| version["name"].clone())
-        else {
+        let Some(version) = versions.iter().filter(|one| one.served).max_by_key(|one| one.storage) else {
             let text = "These definitions serve no version, so their objects cannot be read. Serve one.";
             self.report.problem(text, name);
             return true;
         };
-        let gvk = GroupVersionKind::new(group, text(&version, "").to_owned(), kind);
+        let gvk = GroupVersionKind::new(group, version.name.clone(), kind);
         self.new_kinds.push(Kind { gvk, plural, form: Form::Custom });
-        if let Some(stored) =
-            definition["status"]["storedVersions"].as_array_mut().filter(|stored| !stored.contains(&version))
+        let version = json!(version.name);
+        if let Some(stored) = definition.tree["status"]["storedVersions"]
+            .as_array_mut()
+            .filter(|stored| !stored.contains(&version))
         {
             stored.push(version);
         }
@@ -265,87 +298,89 @@ impl Plan {
     }
 
     /// Changes what refers to the old cluster's programs. Returns whether the object is kept.
-    fn adapt(&mut self, object: &mut Value, name: &str) -> bool {
-        let owner =
-            list(object, "/metadata/ownerReferences").iter().find(|owner| owner["controller"] == true);
-        let owner = owner
-            .map(|owner| format!("{}/{}", text(owner, "apiVersion"), text(owner, "kind")))
-            .unwrap_or_default();
-        match &*text(object, "kind").to_owned() {
-            "Pod" if !matches!(text(object, "/status/phase"), "Succeeded" | "Failed") => {
-                if object["spec"]["restartPolicy"] != "Always" {
+    fn adapt(&mut self, object: &mut Seen, name: &str) -> bool {
+        let owner = object.controller().map(|owner| format!("{}/{}", owner.api_version, owner.kind));
+        let (kind, owner) = (object.kind.clone(), owner.unwrap_or_default());
+        match &*kind {
+            "Pod" if !object.read::<Pod>().is_finished() => {
+                if object.spec::<PodSpec>().restart_policy != "Always" {
                     self.report.change("These pods have not finished, and start from the beginning.", name);
                 }
-                object["status"] = json!({"phase": "Pending", "qosClass": object["status"]["qosClass"]});
+                object.tree["status"] =
+                    json!({"phase": "Pending", "qosClass": object.tree["status"]["qosClass"]});
                 return owner != "batch/v1/Job";
             }
             // It keeps its labels and taints, and gets the rest from its new agent.
             "Node" => {
-                remove(object, "", "status");
-                remove(object, "/metadata", "managedFields");
-                if text(object, "/spec/providerID").starts_with("k3s://") {
-                    remove(object, "/spec", "providerID");
+                remove(&mut object.tree, "", "status");
+                remove(&mut object.tree, "/metadata", "managedFields");
+                if object.read::<Provided>().id.starts_with("k3s://") {
+                    remove(&mut object.tree, "/spec", "providerID");
                 }
                 for path in ["/metadata/annotations", "/metadata/finalizers", "/spec/taints"] {
-                    remove(object, path, OF_OLD_NODE);
+                    remove(&mut object.tree, path, OF_OLD_NODE);
                     if !self.keep_network {
-                        remove(object, path, OF_OLD_NETWORK);
-                        remove(object, "/spec", "podCIDR podCIDRs");
+                        remove(&mut object.tree, path, OF_OLD_NETWORK);
+                        remove(&mut object.tree, "/spec", "podCIDR podCIDRs");
                     }
                 }
             }
-            "Secret" if object["type"] == token_secret::TYPE => {
-                remove(object, "/data", "token ca.crt");
+            "Secret" if object.read::<Secret>().kind == token_secret::TYPE => {
+                remove(&mut object.tree, "/data", "token ca.crt");
                 let text =
                     "These Secrets get new tokens. Replace the copies that are used outside the cluster.";
                 self.report.change(text, name);
             }
             "Service"
                 if self.add_ons.contains(add_ons::SERVICE_LB)
-                    && object["spec"]["loadBalancerClass"].is_null() =>
+                    && object.spec::<BalancedSpec>().class.is_none() =>
             {
-                remove(object, "/status/loadBalancer", "ingress");
-                remove(object, "/metadata/finalizers", "service.kubernetes.io/load-balancer-cleanup");
+                remove(&mut object.tree, "/status/loadBalancer", "ingress");
+                remove(
+                    &mut object.tree,
+                    "/metadata/finalizers",
+                    "service.kubernetes.io/load-balancer-cleanup",
+                );
             }
-            "StorageClass" if object["provisioner"] == LOCAL_PATH => {
-                (object["provisioner"], object["volumeBindingMode"]) =
+            "StorageClass" if object.read::<StorageClass>().provisioner == LOCAL_PATH => {
+                (object.tree["provisioner"], object.tree["volumeBindingMode"]) =
                     (local_volumes::PROVISIONER.into(), "WaitForFirstConsumer".into());
-                object["parameters"] = local_volumes::without_sizes();
+                object.tree["parameters"] = local_volumes::without_sizes();
                 self.report.change("New volumes of these classes are Skep's local volumes.", name);
             }
-            "PersistentVolume" if annotation(object, PROVISIONED_BY) == Some(LOCAL_PATH) => {
-                object["spec"]["persistentVolumeReclaimPolicy"] = "Retain".into();
+            "PersistentVolume" if object.annotation(PROVISIONED_BY) == Some(LOCAL_PATH) => {
+                object.tree["spec"]["persistentVolumeReclaimPolicy"] = "Retain".into();
                 // A directory that is absent must not be replaced by an empty one.
-                if object["spec"]["hostPath"].is_object() {
-                    object["spec"]["hostPath"]["type"] = "Directory".into();
+                if object.spec::<Volume>().host_path.is_some() {
+                    object.tree["spec"]["hostPath"]["type"] = "Directory".into();
                 }
                 let text = "These volumes stay in their directories, also after their claims are deleted. Do not run \
                             k3s-uninstall.sh, which deletes these directories.";
                 self.report.change(text, name);
             }
-            "PersistentVolume" if self.endangered.contains(text(object, "/metadata/name")) => {
-                object["spec"]["persistentVolumeReclaimPolicy"] = "Retain".into();
+            "PersistentVolume" if self.endangered.contains(object.name()) => {
+                object.tree["spec"]["persistentVolumeReclaimPolicy"] = "Retain".into();
             }
             "PersistentVolumeClaim" if limits::is_held_back(object) => {
-                self.endangered.insert(text(object, "/spec/volumeName").to_owned());
+                self.endangered.insert(object.read::<Claim>().volume_name.unwrap_or_default());
             }
-            "PersistentVolumeClaim" if object["spec"]["volumeName"].is_null() => {
+            "PersistentVolumeClaim" if object.read::<Claim>().volume_name.is_none() => {
                 if let Some(annotations) =
-                    object.pointer_mut("/metadata/annotations").and_then(Value::as_object_mut)
+                    object.tree.pointer_mut("/metadata/annotations").and_then(Value::as_object_mut)
                 {
                     annotations.retain(|_, provisioner| provisioner != LOCAL_PATH);
                 }
             }
             // Controllers compare its template with that of its owner, which is normalized. A difference would start a rollout.
             "ControllerRevision"
-                if owner.starts_with("apps/v1/") && object["data"]["spec"]["template"].is_object() =>
+                if owner.starts_with("apps/v1/") && object.tree["data"]["spec"]["template"].is_object() =>
             {
                 let kind =
                     GroupVersionKind::new("apps", "v1", owner.trim_start_matches("apps/v1/").to_owned());
-                let mut alone = object["data"].clone();
+                let mut alone = object.tree["data"].clone();
                 if self.table.by_kind(&kind).is_some_and(|row| normalize(row, &mut alone).is_ok()) {
                     alone["spec"]["template"]["$patch"] = "replace".into();
-                    object["data"]["spec"]["template"] = alone["spec"]["template"].take();
+                    object.tree["data"]["spec"]["template"] = alone["spec"]["template"].take();
                 }
             }
             _ => {}
@@ -374,21 +409,20 @@ impl Plan {
         }
         let uses_nodes =
             self.add_ons.contains(add_ons::SERVICE_LB) || self.flags.has_service_lb && objects.is_empty();
-        let nodes = self.of_balancers.iter().filter(|one| one["kind"] == "Node");
-        let is_excluded = |node: &Value| node["metadata"]["labels"][EXCLUDED].is_string();
+        let nodes = self.of_balancers.iter().filter(|one| one.kind == "Node");
+        let is_excluded = |node: &Seen| node.label(EXCLUDED).is_some();
         if (uses_nodes || !objects.is_empty()) && nodes.clone().map(is_excluded).min() == Some(true) {
             self.report.problem(&format!("All nodes have the label {EXCLUDED}, so none would serve a load balancer. Remove it from some."), "");
         }
-        let are_chosen = nodes.clone().any(|node| node["metadata"]["labels"][ENABLE_LB].is_string());
-        let repels =
-            |one: &Value| one["effect"] != "PreferNoSchedule" && !is_among(TOLERATED, text(one, "key"));
-        let is_chosen = |node: &Value| !are_chosen || node["metadata"]["labels"][ENABLE_LB] == "true";
-        let is_unused = |node: &&Value| !is_chosen(node) || list(node, "/spec/taints").iter().any(repels);
+        let are_chosen = nodes.clone().any(|node| node.label(ENABLE_LB).is_some());
+        let repels = |one: &Taint| one.effect != "PreferNoSchedule" && !is_among(TOLERATED, &one.key);
+        let is_chosen = |node: &Seen| !are_chosen || node.label(ENABLE_LB) == Some("true");
+        let is_unused = |node: &&Seen| !is_chosen(node) || node.spec::<NodeSpec>().taints.iter().any(repels);
         for mut node in nodes.filter(is_unused).filter(|_| uses_nodes).cloned() {
-            node["metadata"]["labels"][EXCLUDED] = "".into();
+            node.tree["metadata"]["labels"][EXCLUDED] = "".into();
             let text = format!("ServiceLB did not use these nodes, so they get the label {EXCLUDED}.");
             self.report.change(&text, &name_of(&node));
-            objects.push(node);
+            objects.push(node.tree);
         }
         let settings = self.settings(options, uses_nodes);
         // Nodes, and `skep init --from`, read the ConfigMap. Servers trust only their own record.
@@ -398,14 +432,14 @@ impl Plan {
         let mut records = vec![(options.store_settings)(values)?];
         self.report.settings = settings;
         for mut object in objects {
-            let row = self.table.rows().find(|row| object["kind"] == *row.gvk.kind).context("no kind")?;
-            if object["metadata"]["uid"].is_null() {
+            let Header { kind, metadata, .. } = Header::from_tree(&object);
+            let row = self.table.rows().find(|row| kind == *row.gvk.kind).context("no kind")?;
+            if metadata.uid.is_empty() {
                 object["metadata"]["uid"] = uuid::Uuid::new_v4().to_string().into();
                 object["metadata"]["creationTimestamp"] = skep_object::time::rfc3339(now).into();
                 normalize(row, &mut object)?;
             }
-            let [namespace, name] = ["namespace", "name"].map(|key| text(&object["metadata"], key));
-            let key = store_key(&row.stored_in(), namespace, name);
+            let key = store_key(&row.stored_in(), &metadata.namespace, &metadata.name);
             records.push((key.into(), Object::canonical(object)?));
         }
         Ok(records)

@@ -1,7 +1,6 @@
 //! What an import has found, for people.
 
-use serde_json::Value;
-use skep_object::json::text;
+use skep_views::Header;
 use std::collections::BTreeMap;
 use std::fmt;
 
@@ -33,8 +32,8 @@ pub struct Report {
 }
 
 /// How the report calls an object.
-pub(crate) fn name_of(object: &Value) -> String {
-    match ["/kind", "/metadata/namespace", "/metadata/name"].map(|path| text(object, path)) {
+pub(crate) fn name_of(object: &Header) -> String {
+    match [&*object.kind, &object.metadata.namespace, &object.metadata.name] {
         [kind, "", name] => format!("{kind} {name}"),
         [kind, namespace, name] => format!("{kind} {namespace}/{name}"),
     }

@@ -2,6 +2,7 @@
 
 use crate::Report;
 use crate::add_ons::is_among;
+use crate::views::ApiServiceSpec;
 use anyhow::{Context, Result, anyhow};
 use bytes::Bytes;
 use http::Method;
@@ -9,8 +10,8 @@ use serde_json::Value;
 use skep_api::{Resource, ResourceTable};
 use skep_client::net::{MAX_RESPONSE, collect, list_path};
 use skep_client::{Collection, HttpClient, ListOptions};
-use skep_object::json::{list, text, texts};
 use skep_object::{GroupResource, GroupVersion, GroupVersionKind, Status};
+use skep_views::{FromTree, Text, views};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -25,6 +26,46 @@ const FIRST: [&str; 6] =
 /// The number of objects in a page follows their size, so that a page has about so many bytes.
 const PAGE: (RangeInclusive<usize>, usize) = (20..=500, 2 << 20);
 const TIMEOUT: Duration = Duration::from_secs(120);
+
+views! {
+    struct Version {
+        git_version: String = "gitVersion",
+    }
+
+    struct ApiServices {
+        items: Box<[ApiService]> = "items",
+    }
+
+    struct ApiService {
+        spec: ApiServiceSpec = "spec",
+    }
+
+    struct ApiGroups {
+        groups: Box<[ApiGroup]> = "groups",
+    }
+
+    struct ApiGroup {
+        versions: Box<[ApiVersion]> = "versions",
+    }
+
+    struct ApiVersion {
+        group_version: Text = "groupVersion",
+    }
+
+    struct ApiResources {
+        resources: Box<[ApiResource]> = "resources",
+    }
+
+    struct ApiResource {
+        name: Text = "name",
+        kind: String = "kind",
+        verbs: Box<[Text]> = "verbs",
+    }
+
+    struct Page {
+        token: String = "metadata" / "continue",
+    }
+}
 
 /// A kind of the old cluster, in the version in which it is read.
 #[derive(Clone, Debug)]
@@ -82,43 +123,44 @@ impl Source<'_> {
         Ok((serde_json::from_slice(&body).context("the answer is no JSON")?, body.len()))
     }
 
-    async fn document(&self, path: &str) -> Result<Value> {
-        Ok(self.get(path).await.with_context(|| format!("cannot read {path} of the old cluster"))?.0)
+    async fn document<T: FromTree>(&self, path: &str) -> Result<T> {
+        let read = self.get(path).await.with_context(|| format!("cannot read {path} of the old cluster"));
+        Ok(T::from_tree(&read?.0))
     }
 
     pub(crate) async fn version(&self) -> Result<String> {
-        Ok(text(&self.document("/version").await?, "gitVersion").to_owned())
+        Ok(self.document::<Version>("/version").await?.git_version)
     }
 
     /// The kinds that the old server stores, other than those of its CustomResourceDefinitions.
     pub(crate) async fn kinds(&self, table: &ResourceTable, report: &mut Report) -> Result<Vec<Kind>> {
-        let services = self.document("/apis/apiregistration.k8s.io/v1/apiservices").await?;
+        let services: ApiServices = self.document("/apis/apiregistration.k8s.io/v1/apiservices").await?;
         let mut aggregated = BTreeSet::new();
-        for service in list(&services, "items").iter().filter(|one| one["spec"]["service"].is_object()) {
-            let group = text(service, "/spec/group");
-            aggregated.insert(format!("{group}/{}", text(service, "/spec/version")));
+        for ApiService { spec } in services.items.iter().filter(|one| one.spec.service.is_some()) {
+            let group = &spec.group;
+            aggregated.insert(format!("{group}/{}", spec.version));
             if !group.ends_with("metrics.k8s.io") {
                 let text = "The objects of aggregated API servers are not read. They stay where these servers keep them.";
                 report.change(text, group);
             }
         }
-        let groups = self.document("/apis").await?;
-        let versions = list(&groups, "groups").iter().flat_map(|group| list(group, "versions"));
+        let ApiGroups { groups } = self.document("/apis").await?;
+        let versions = groups.iter().flat_map(|group| &group.versions);
         let versions =
-            versions.map(|version| text(version, "groupVersion")).filter(|one| !aggregated.contains(*one));
+            versions.map(|version| &*version.group_version).filter(|one| !aggregated.contains(*one));
         let mut kinds = BTreeMap::<String, Kind>::new();
         for api_version in std::iter::once("v1").chain(versions) {
             let path =
                 if api_version == "v1" { "/api/v1".to_owned() } else { format!("/apis/{api_version}") };
-            let (resources, GroupVersion { group, version }) =
-                (self.document(&path).await?, GroupVersion::parse(api_version));
-            for resource in list(&resources, "resources") {
-                let (plural, verbs) = (text(resource, "name"), texts(resource, "verbs"));
-                if plural.contains('/') || !["list", "create"].iter().all(|verb| verbs.contains(verb)) {
+            let ApiResources { resources } = self.document(&path).await?;
+            let GroupVersion { group, version } = GroupVersion::parse(api_version);
+            for resource in resources {
+                let (plural, allows) =
+                    (&*resource.name, |verb: &str| resource.verbs.iter().any(|one| one == verb));
+                if plural.contains('/') || !allows("list") || !allows("create") {
                     continue;
                 }
-                let gvk =
-                    GroupVersionKind::new(group.clone(), version.clone(), text(resource, "kind").to_owned());
+                let gvk = GroupVersionKind::new(group.clone(), version.clone(), resource.kind);
                 let form = table.get(&group, &version, plural).cloned().map_or(Form::Unknown, Form::BuiltIn);
                 let kind = Kind { gvk, plural: plural.to_owned(), form };
                 let name = kind.resource().to_string();
@@ -168,7 +210,7 @@ impl Pages<'_> {
         let mut items =
             page.get_mut("items").and_then(Value::as_array_mut).map(std::mem::take).unwrap_or_default();
         let limit = (items.len() * PAGE.1 / bytes.max(1)).clamp(*PAGE.0.start(), *PAGE.0.end());
-        let token = Some(text(&page, "/metadata/continue").to_owned()).filter(|token| !token.is_empty());
+        let token = Some(Page::from_tree(&page).token).filter(|token| !token.is_empty());
         self.next = token.map(|token| ListOptions { limit, continue_token: Some(token), ..options });
         for item in items.iter_mut().filter_map(Value::as_object_mut) {
             item.insert("apiVersion".into(), gvk.api_version().into());

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use skep_object::decode::{Format, decode};
 use skep_object::json::text;
 use skep_object::{GroupVersion, GroupVersionKind};
+use skep_views::{FromTree, Header};
 use std::collections::BTreeMap;
 
 fn options() -> Options {
@@ -56,7 +57,7 @@ pub(crate) async fn import(keep_network: bool, objects: &str) -> Imported {
     let said = said(&plan);
     let (changes, problems) = said.split_once("PROBLEMS").unwrap_or((&said, ""));
     assert_eq!(problems.is_empty(), said.contains("No problem was found"));
-    let objects = stored.into_iter().map(|one| (name_of(&one), one)).collect();
+    let objects = stored.into_iter().map(|one| (name_of(&Header::from_tree(&one)), one)).collect();
     Imported {
         objects,
         settings: plan.report.settings,

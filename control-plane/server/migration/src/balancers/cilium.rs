@@ -1,45 +1,140 @@
 //! Reads the kinds of Cilium.
 
-use super::{Announcement, Translation, exact, is_set, name, selects};
+use super::{Announcement, Copied, PoolSpec, Translation, exact, is_set, selects};
 use crate::report::name_of;
+use crate::views::{BalancedSpec, CiliumConfig, Seen, Whole};
 use serde_json::{Value, json};
-use skep_object::json::{list, text, texts};
+use skep_views::{Text, views};
 
 const GROUP: &str = "cilium.io/";
 /// The label by which selectors of Services name a namespace.
 pub(super) const NAMESPACE: &str = "io.kubernetes.service.namespace";
 
+views! {
+    /// The spec of a CiliumLoadBalancerIPPool.
+    struct IpPool {
+        blocks: Box<[Block]> = "blocks",
+        cidrs: Box<[Block]> = "cidrs",
+        allow_ends: Text = "allowFirstLastIPs",
+        disabled: bool = "disabled",
+        services: Copied = "serviceSelector",
+    }
+
+    struct Block {
+        cidr: Text = "cidr",
+        start: Text = "start",
+        stop: Text = "stop",
+    }
+
+    /// The spec of a CiliumL2AnnouncementPolicy.
+    struct Layer2 {
+        nodes: Copied = "nodeSelector",
+        services: Copied = "serviceSelector",
+        load_balancer_ips: bool = "loadBalancerIPs",
+        external_ips: bool = "externalIPs",
+        interfaces: Box<[Text]> = "interfaces",
+    }
+
+    /// The spec of a CiliumBGPClusterConfig.
+    struct ClusterConfig {
+        nodes: Copied = "nodeSelector",
+        instances: Box<[Whole<Instance>]> = "bgpInstances",
+    }
+
+    struct Instance {
+        asn: Copied = "localASN",
+        peers: Box<[Whole<Peer>]> = "peers",
+    }
+
+    struct Peer {
+        address: Text = "peerAddress",
+        asn: Copied = "peerASN",
+        config: Option<Text> = "peerConfigRef" / "name",
+    }
+
+    /// The spec of a CiliumBGPPeerConfig.
+    struct PeerConfig {
+        transport: Whole<Transport> = "transport",
+        hold_seconds: Option<u64> = "timers" / "holdTimeSeconds",
+        secret: Text = "authSecretRef",
+        restart: Restart = "gracefulRestart",
+        families: Box<[Family]> = "families",
+    }
+
+    struct Transport {
+        port: Copied = "peerPort",
+    }
+
+    struct Restart {
+        enabled: bool = "enabled",
+        seconds: Option<u64> = "restartTimeSeconds",
+    }
+
+    struct Family {
+        /// A selector.
+        advertisements: Value = "advertisements",
+    }
+
+    /// The spec of a CiliumBGPAdvertisement.
+    struct Advertisements {
+        entries: Box<[Advertisement]> = "advertisements",
+    }
+
+    struct Advertisement {
+        kind: Text = "advertisementType",
+        attributes: Whole<Attributes> = "attributes",
+        service: Whole<Addresses> = "service",
+        selector: Value = "selector",
+    }
+
+    struct Addresses {
+        kinds: Box<[Text]> = "addresses",
+    }
+
+    struct Attributes {
+        communities: Communities = "communities",
+    }
+
+    struct Communities {
+        standard: Box<[String]> = "standard",
+        large: Box<[String]> = "large",
+        well_known: Box<[String]> = "wellKnown",
+    }
+}
+
 pub(super) fn read(to: &mut Translation<'_>) {
     to.all(GROUP, "CiliumLoadBalancerIPPool").for_each(|object| pool(to, object));
     to.all(GROUP, "CiliumL2AnnouncementPolicy").for_each(|object| layer2(to, object));
     for object in to.all(GROUP, "CiliumBGPClusterConfig") {
-        for instance in list(object, "/spec/bgpInstances") {
+        let config: ClusterConfig = object.spec();
+        for instance in &config.instances {
             to.rest(object, instance, "name localASN peers");
-            list(instance, "peers").iter().for_each(|one| peer(to, object, instance, one));
+            instance.peers.iter().for_each(|one| peer(to, object, &config.nodes, instance, one));
         }
     }
 }
 
 /// A selector, of which a missing one selects everything.
-fn or_all(selector: &Value) -> Value {
+fn or_all(Copied(selector): &Copied) -> Value {
     if selector.is_null() { json!({}) } else { selector.clone() }
 }
 
 /// An announcement of all pools, for the Services that a selector chooses.
-fn announcement(to: &Translation<'_>, object: &Value, services: Value) -> Announcement {
-    let pools = to.all(GROUP, "CiliumLoadBalancerIPPool").map(|pool| name(pool).to_owned()).collect();
+fn announcement(to: &Translation<'_>, object: &Seen, services: Value) -> Announcement {
+    let pools = to.all(GROUP, "CiliumLoadBalancerIPPool").map(|pool| pool.name().to_owned()).collect();
     Announcement { origin: name_of(object), pools, services, nodes: json!({}), ..Announcement::default() }
 }
 
-fn pool(to: &mut Translation<'_>, object: &Value) {
-    let (spec, selector) = (&object["spec"], &object["spec"]["serviceSelector"]);
-    to.rest(object, spec, "blocks cidrs allowFirstLastIPs disabled serviceSelector");
-    let entry = |block: &Value| match ["cidr", "start", "stop"].map(|field| text(block, field)) {
+fn pool(to: &mut Translation<'_>, object: &Seen) {
+    let spec: Whole<IpPool> = object.spec();
+    to.rest(object, &spec, "blocks cidrs allowFirstLastIPs disabled serviceSelector");
+    let entry = |block: &Block| match [&*block.cidr, &block.start, &block.stop] {
         ["", start, ""] => start.to_owned(),
         ["", start, stop] => format!("{start}-{stop}"),
-        [cidr, ..] => exact(cidr, spec["allowFirstLastIPs"] != "No"),
+        [cidr, ..] => exact(cidr, spec.allow_ends != "No"),
     };
-    let addresses: Value = list(spec, "blocks").iter().chain(list(spec, "cidrs")).map(entry).collect();
+    let addresses = spec.blocks.iter().chain(&spec.cidrs).map(entry).collect();
+    let Copied(selector) = &spec.services;
     let label = &selector["matchLabels"][NAMESPACE];
     let namespaces = json!((*selector == json!({"matchLabels": {NAMESPACE: label}})).then_some([label]));
     // A pool for chosen Services must not serve all others.
@@ -48,76 +143,81 @@ fn pool(to: &mut Translation<'_>, object: &Value) {
         let text = "Skep's pools select no Services, so these get `autoAssign: false`. Let new Services request an address or the pool.";
         to.report.problem(text, &name_of(object));
     }
-    let assigns = spec["disabled"] != true && !is_for_some;
-    let pool = json!({"addresses": addresses, "autoAssign": assigns, "namespaces": namespaces});
-    to.add("AddressPool", name(object), pool, object);
+    let auto_assign = !spec.disabled && !is_for_some;
+    to.add_pool(PoolSpec { addresses, auto_assign, namespaces, ..PoolSpec::default() }, object);
 }
 
-fn layer2(to: &mut Translation<'_>, object: &Value) {
-    let spec = &object["spec"];
-    to.rest(object, spec, "nodeSelector serviceSelector loadBalancerIPs externalIPs interfaces");
-    if spec["externalIPs"] == true && to.all("v1", "Service").any(|one| is_set(&one["spec"]["externalIPs"])) {
+fn layer2(to: &mut Translation<'_>, object: &Seen) {
+    let spec: Whole<Layer2> = object.spec();
+    to.rest(object, &spec, "nodeSelector serviceSelector loadBalancerIPs externalIPs interfaces");
+    let has_external_ips =
+        |one: &Seen| one.spec::<BalancedSpec>().external_ips.is_some_and(|all| !all.is_empty());
+    if spec.external_ips && to.all("v1", "Service").any(has_external_ips) {
         to.lost(object, "externalIPs");
     }
     // They are regular expressions, of which `^en` is no name.
-    let plain = |pattern: &str| {
+    let plain = |pattern: &Text| {
         let name = pattern.trim_start_matches('^').trim_end_matches('$');
         let is_whole = pattern.ends_with(|last: char| last == '$' || last.is_ascii_digit());
         (is_whole && name.chars().all(|one| one.is_ascii_alphanumeric() || "-_.".contains(one)))
             .then(|| name.to_owned())
     };
-    let interfaces: Option<Vec<String>> = texts(spec, "interfaces").into_iter().map(plain).collect();
+    let interfaces: Option<Vec<String>> = spec.interfaces.iter().map(plain).collect();
     if interfaces.is_none() {
         let text = "Skep takes no patterns for interfaces, and uses the one in whose subnet an address lies. For other addresses, set \
                     `interfaces` in the pool.";
         to.report.change(text, &name_of(object));
     }
-    if spec["loadBalancerIPs"] == true {
-        let all = announcement(to, object, or_all(&spec["serviceSelector"]));
-        let (nodes, interfaces) = (or_all(&spec["nodeSelector"]), interfaces.unwrap_or_default());
+    if spec.load_balancer_ips {
+        let all = announcement(to, object, or_all(&spec.services));
+        let (nodes, interfaces) = (or_all(&spec.nodes), interfaces.unwrap_or_default());
         to.announcements.push(Announcement { nodes, interfaces, ..all });
     }
 }
 
-fn peer(to: &mut Translation<'_>, object: &Value, instance: &Value, own: &Value) {
+fn peer(to: &mut Translation<'_>, object: &Seen, nodes: &Copied, instance: &Instance, own: &Whole<Peer>) {
     to.rest(object, own, "name peerAddress peerASN peerConfigRef");
-    let config = to.all(GROUP, "CiliumBGPPeerConfig").find(|one| name(one) == own["peerConfigRef"]["name"]);
-    let (config, spec) = config.map_or((object, &Value::Null), |config| (config, &config["spec"]));
-    to.rest(config, spec, "transport timers authSecretRef gracefulRestart ebgpMultihop families");
-    to.rest(config, &spec["transport"], "peerPort");
-    let address = text(own, "peerAddress").replace([':', '.'], "-").to_lowercase();
-    let own_name = format!("{}-{}", name(object), address.trim_end_matches('-'));
-    let secrets = to.all("v1", "ConfigMap").find_map(|map| map["data"]["bgp-secrets-namespace"].as_str());
-    to.password(&own_name, secrets.unwrap_or("kube-system"), text(spec, "authSecretRef"), config);
-    let restart = &spec["gracefulRestart"];
+    let config = to.all(GROUP, "CiliumBGPPeerConfig").find(|one| Some(one.name()) == own.config.as_deref());
+    let spec: Whole<PeerConfig> = config.map(Seen::spec).unwrap_or_default();
+    let config = config.unwrap_or(object);
+    to.rest(config, &spec, "transport timers authSecretRef gracefulRestart ebgpMultihop families");
+    to.rest(config, &spec.transport, "peerPort");
+    let address = own.address.replace([':', '.'], "-").to_lowercase();
+    let own_name = format!("{}-{}", object.name(), address.trim_end_matches('-'));
+    let secrets = to.all("v1", "ConfigMap").find_map(|map| map.read::<CiliumConfig>().data.secrets_namespace);
+    to.password(&own_name, secrets.as_deref().unwrap_or("kube-system"), &spec.secret, config);
     let mut peer = json!({
-        "address": own["peerAddress"], "port": spec["transport"]["peerPort"], "peerAS": own["peerASN"], "localAS": instance["localASN"],
-        "nodeSelector": object["spec"]["nodeSelector"], "holdTimeSeconds": spec["timers"]["holdTimeSeconds"].as_u64().unwrap_or(90),
-        "gracefulRestartSeconds": restart["restartTimeSeconds"].as_u64().filter(|_| restart["enabled"] == true),
+        "address": own.address, "port": spec.transport.port, "peerAS": own.asn, "localAS": instance.asn,
+        "nodeSelector": nodes, "holdTimeSeconds": spec.hold_seconds.unwrap_or(90),
+        "gracefulRestartSeconds": spec.restart.seconds.filter(|_| spec.restart.enabled),
     });
-    let families = list(spec, "families");
-    let is_chosen = |one: &&Value| families.iter().any(|family| selects(&family["advertisements"], one));
+    let is_chosen = |one: &&Seen| spec.families.iter().any(|family| selects(&family.advertisements, one));
     for origin in to.all(GROUP, "CiliumBGPAdvertisement").filter(is_chosen) {
-        for entry in list(origin, "/spec/advertisements") {
-            advertisement(to, origin, entry, &own_name, &mut peer);
+        for entry in origin.spec::<Advertisements>().entries {
+            advertisement(to, origin, &entry, &own_name, &mut peer);
         }
     }
-    to.add("BGPPeer", &own_name, peer, object);
+    to.add_peer(&own_name, peer, object);
 }
 
-fn advertisement(to: &mut Translation<'_>, object: &Value, entry: &Value, peer: &str, spec: &mut Value) {
-    let (kind, attributes) = (text(entry, "advertisementType"), &entry["attributes"]);
-    to.rest(object, attributes, if kind == "Service" { "communities" } else { "" });
-    to.rest(object, &entry["service"], "addresses");
-    for kind in if kind == "Service" { texts(entry, "/service/addresses") } else { vec![kind] } {
+fn advertisement(
+    to: &mut Translation<'_>,
+    object: &Seen,
+    entry: &Advertisement,
+    peer: &str,
+    spec: &mut Value,
+) {
+    let is_of_services = entry.kind == "Service";
+    to.rest(object, &entry.attributes, if is_of_services { "communities" } else { "" });
+    to.rest(object, &entry.service, "addresses");
+    for kind in if is_of_services { &*entry.service.kinds } else { std::slice::from_ref(&entry.kind) } {
         if kind == "PodCIDR" {
             spec["announcePodCIDRs"] = true.into();
             to.problem(object, "Nodes will announce new pod CIDRs. Check the filters of the routers.");
         } else if kind == "LoadBalancerIP" {
-            let forms =
-                ["standard", "large", "wellKnown"].map(|form| texts(&attributes["communities"], form));
-            let communities = forms.concat().into_iter().map(str::to_owned).collect();
-            let all = announcement(to, object, entry["selector"].clone());
+            let Communities { standard, large, well_known } = &entry.attributes.communities;
+            let communities = [&**standard, large, well_known].concat();
+            let all = announcement(to, object, entry.selector.clone());
             to.announcements.push(Announcement { peers: Some(vec![peer.to_owned()]), communities, ..all });
         } else {
             to.lost(object, &format!("announcement of {kind}s"));

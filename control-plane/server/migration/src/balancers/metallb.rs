@@ -1,13 +1,59 @@
 //! Reads the kinds of MetalLB.
 
-use super::{Announcement, Translation, exact, is_set, name, selects};
+use super::{Announcement, Copied, PoolSpec, Translation, exact, is_set, selects};
 use crate::report::name_of;
+use crate::views::{NamedValue, Seen, Whole};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::{Value, json};
-use skep_object::json::{list, text, texts};
 use skep_pools::Range;
+use skep_views::{Text, views};
 
 const GROUP: &str = "metallb.io/";
+
+views! {
+    /// The spec of an IPAddressPool.
+    struct IpPool {
+        addresses: Box<[String]> = "addresses",
+        auto_assign: Option<bool> = "autoAssign",
+        avoids_ends: bool = "avoidBuggyIPs",
+        allocation: Whole<Allocation> = "serviceAllocation",
+    }
+
+    struct Allocation {
+        namespaces: Copied = "namespaces",
+        namespace_selectors: Copied = "namespaceSelectors",
+        service_selectors: Copied = "serviceSelectors",
+    }
+
+    /// The spec of a BGPPeer.
+    struct Peer {
+        address: Copied = "peerAddress",
+        port: Copied = "peerPort",
+        asn: Copied = "peerASN",
+        own_asn: Copied = "myASN",
+        source_address: Copied = "sourceAddress",
+        hold_time: Text = "holdTime",
+        nodes: Box<[Value]> = "nodeSelectors",
+        password: Text = "password",
+        secret: Text = "passwordSecret" / "name",
+    }
+
+    /// The spec of an L2Advertisement or of a BGPAdvertisement.
+    struct Advertisement {
+        pools: Box<[Text]> = "ipAddressPools",
+        pool_selectors: Box<[Value]> = "ipAddressPoolSelectors",
+        nodes: Box<[Value]> = "nodeSelectors",
+        services: Box<[Value]> = "serviceSelectors",
+        interfaces: Box<[String]> = "interfaces",
+        communities: Box<[Text]> = "communities",
+        peers: Box<[String]> = "peers",
+    }
+
+    /// The spec of a Community.
+    struct Community {
+        aliases: Box<[NamedValue]> = "communities",
+    }
+}
 
 pub(super) fn read(to: &mut Translation<'_>) {
     to.all(GROUP, "IPAddressPool").for_each(|object| pool(to, object));
@@ -16,75 +62,84 @@ pub(super) fn read(to: &mut Translation<'_>) {
     to.all(GROUP, "BGPAdvertisement").for_each(|object| announcement(to, object));
 }
 
-fn pool(to: &mut Translation<'_>, object: &Value) {
-    let (spec, allocation) = (&object["spec"], &object["spec"]["serviceAllocation"]);
-    to.rest(object, spec, "addresses autoAssign avoidBuggyIPs serviceAllocation");
+fn pool(to: &mut Translation<'_>, object: &Seen) {
+    let spec: Whole<IpPool> = object.spec();
+    let IpPool { addresses, auto_assign, avoids_ends, allocation } = &*spec;
+    to.rest(object, &spec, "addresses autoAssign avoidBuggyIPs serviceAllocation");
     to.rest(object, allocation, "namespaces");
-    let (entries, avoids_ends) = (texts(spec, "addresses"), spec["avoidBuggyIPs"] == true);
     let has_end = |range: Range| {
         let [first, last] = [range.first, range.last].map(skep_base::cidr::number);
         range.first.is_ipv4() && first.wrapping_sub(1) >> 8 != (last + 1) >> 8
     };
-    if avoids_ends && entries.iter().any(|entry| entry.parse().is_ok_and(has_end)) {
+    if *avoids_ends && addresses.iter().any(|entry| entry.parse().is_ok_and(has_end)) {
         to.lost(object, "avoidBuggyIPs");
     }
-    let entry = |entry: &&str| if avoids_ends { (*entry).to_owned() } else { exact(entry, true) };
-    let addresses: Value = entries.iter().map(entry).collect();
+    let entry = |entry: &String| if *avoids_ends { entry.clone() } else { exact(entry, true) };
+    let selects_namespaces = is_set(&allocation.namespace_selectors.0);
     // A pool for chosen Services must not serve all others.
-    let is_for_some = is_set(&allocation["serviceSelectors"]) || is_set(&allocation["namespaceSelectors"]);
-    let assigns = spec["autoAssign"] != false && !is_for_some;
-    let namespaces = allocation.get("namespaces").filter(|_| !is_set(&allocation["namespaceSelectors"]));
-    let pool = json!({"addresses": addresses, "autoAssign": assigns, "namespaces": namespaces});
-    to.add("AddressPool", name(object), pool, object);
+    let is_for_some = is_set(&allocation.service_selectors.0) || selects_namespaces;
+    let pool = PoolSpec {
+        addresses: addresses.iter().map(entry).collect(),
+        auto_assign: *auto_assign != Some(false) && !is_for_some,
+        namespaces: if selects_namespaces { Value::Null } else { allocation.namespaces.0.clone() },
+        ..PoolSpec::default()
+    };
+    to.add_pool(pool, object);
 }
 
-fn peer(to: &mut Translation<'_>, object: &Value) {
-    let (spec, own_name) = (&object["spec"], name(object));
+fn peer(to: &mut Translation<'_>, object: &Seen) {
+    let (spec, own_name) = (object.spec::<Whole<Peer>>(), object.name());
     let known = "myASN peerASN peerAddress peerPort sourceAddress holdTime keepaliveTime connectTime routerID nodeSelectors password \
                  passwordSecret enableGracefulRestart ebgpMultiHop disableMP dualStackAddressFamily";
-    to.rest(object, spec, known);
-    to.password(own_name, text(object, "/metadata/namespace"), text(spec, "/passwordSecret/name"), object);
-    if is_set(&spec["password"]) {
-        to.passwords.insert(own_name.to_owned(), BASE64_STANDARD.encode(text(spec, "password")).into());
+    to.rest(object, &spec, known);
+    to.password(own_name, object.namespace(), &spec.secret, object);
+    if !spec.password.is_empty() {
+        to.passwords.insert(own_name.to_owned(), Some(BASE64_STANDARD.encode(&*spec.password)));
     }
-    let hold = skep_object::duration::parse(text(spec, "holdTime")).ok().map(|time| time.as_secs());
+    let hold = skep_object::duration::parse(&spec.hold_time).ok().map(|time| time.as_secs());
     let peer = json!({
-        "address": spec["peerAddress"], "port": spec["peerPort"], "peerAS": spec["peerASN"], "localAS": spec["myASN"],
-        "sourceAddress": spec["sourceAddress"], "holdTimeSeconds": hold.filter(|seconds| *seconds > 0).unwrap_or(90),
-        "nodeSelector": to.nodes(list(spec, "nodeSelectors"), &name_of(object)),
+        "address": spec.address, "port": spec.port, "peerAS": spec.asn, "localAS": spec.own_asn,
+        "sourceAddress": spec.source_address, "holdTimeSeconds": hold.filter(|seconds| *seconds > 0).unwrap_or(90),
+        "nodeSelector": to.nodes(&spec.nodes, &name_of(object)),
     });
-    to.add("BGPPeer", own_name, peer, object);
+    to.add_peer(own_name, peer, object);
 }
 
-fn announcement(to: &mut Translation<'_>, object: &Value) {
-    let (mut spec, origin) = (object["spec"].clone(), name_of(object));
+fn announcement(to: &mut Translation<'_>, object: &Seen) {
+    let (mut spec, origin) = (object.spec::<Whole<Advertisement>>(), name_of(object));
     for (field, single) in [("aggregationLength", 32), ("aggregationLengthV6", 128)] {
-        if spec[field] == single {
-            spec[field].take();
+        if spec.tree[field] == single {
+            spec.tree[field].take();
         }
     }
     to.rest(object, &spec, "ipAddressPool* nodeSelectors serviceSelectors interfaces communities peers");
-    let (named, selectors) = (texts(&spec, "ipAddressPools"), list(&spec, "ipAddressPoolSelectors"));
+    let (named, selectors) = (&spec.pools, &spec.pool_selectors);
     let is_chosen =
-        |pool: &Value| named.contains(&name(pool)) || selectors.iter().any(|it| selects(it, pool));
+        |pool: &Seen| named.contains(&pool.metadata.name) || selectors.iter().any(|it| selects(it, pool));
     let pools =
         to.all(GROUP, "IPAddressPool").filter(|pool| named.len() + selectors.len() == 0 || is_chosen(pool));
-    let owned = |all: Vec<&str>| Vec::from_iter(all.into_iter().map(str::to_owned));
-    let peers = Some(texts(&spec, "peers")).filter(|all| !all.is_empty());
-    let peers = peers.unwrap_or_else(|| to.all(GROUP, "BGPPeer").map(name).collect());
-    let aliases = to.all(GROUP, "Community").flat_map(|one| list(one, "/spec/communities"));
-    let value = |name| aliases.clone().find(|one| one["name"] == name).map_or(name, |one| text(one, "value"));
-    let communities = texts(&spec, "communities").into_iter().map(value);
+    let name = |one: &Seen| one.name().to_owned();
+    let peers = if spec.peers.is_empty() {
+        to.all(GROUP, "BGPPeer").map(name).collect()
+    } else {
+        spec.peers.to_vec()
+    };
+    let aliases: Vec<_> =
+        to.all(GROUP, "Community").flat_map(|one| one.spec::<Community>().aliases).collect();
+    let community = |name: &Text| {
+        let value = aliases.iter().find(|one| one.name == *name).map_or(name, |one| &one.value);
+        value.trim_start_matches("large:").to_owned()
+    };
     let announcement = Announcement {
-        pools: owned(pools.map(name).collect()),
-        nodes: to.nodes(list(&spec, "nodeSelectors"), &origin),
-        peers: (object["kind"] == "BGPAdvertisement").then(|| owned(peers)),
-        interfaces: owned(texts(&spec, "interfaces")),
-        communities: owned(communities.map(|one| one.trim_start_matches("large:")).collect()),
+        pools: pools.map(name).collect(),
+        nodes: to.nodes(&spec.nodes, &origin),
+        peers: (object.kind == "BGPAdvertisement").then_some(peers),
+        interfaces: spec.interfaces.to_vec(),
+        communities: spec.communities.iter().map(community).collect(),
         services: json!({}),
         origin,
     };
-    let selectors = list(&spec, "serviceSelectors").iter().cloned();
+    let selectors = spec.services.iter().cloned();
     let mut all = Vec::from_iter(selectors.map(|services| Announcement { services, ..announcement.clone() }));
     all.extend(all.is_empty().then_some(announcement));
     to.announcements.extend(all);

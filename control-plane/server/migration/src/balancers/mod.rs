@@ -11,12 +11,18 @@ mod tests;
 use crate::Report;
 use crate::add_ons::is_among;
 use crate::report::name_of;
+use crate::views::{Balanced, BalancedSpec, Seen, Whole};
+use serde::de::value::SeqAccessDeserializer;
+use serde::de::{MapAccess, SeqAccess};
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use skep_base::cidr;
-use skep_object::json::{list, text};
+use skep_object::json::list;
 use skep_object::{FieldError, LabelSelector, well_known::HOSTNAME};
 use skep_pools::{BgpPeer, GROUP, PASSWORDS_NAME, PASSWORDS_NAMESPACE, POOL_MANAGER, Pool, Range, VERSION};
 use skep_routes::control::POOLS_ONLY;
+use skep_views::decode::{Field, Mode};
+use skep_views::{FromTree, views};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
@@ -24,13 +30,49 @@ use std::net::IpAddr;
 pub(crate) const KINDS: &str = "IPAddressPool L2Advertisement BGPAdvertisement Community CiliumLoadBalancerIPPool CiliumL2AnnouncementPolicy \
                                 CiliumBGPClusterConfig CiliumBGPPeerConfig CiliumBGPAdvertisement";
 
+views! {
+    /// A Secret for a BGP peer.
+    struct Password {
+        encoded: Option<String> = "data" / "password",
+    }
+}
+
+/// A field that is copied into a translation whatever its type, so that the validation of the result judges it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+struct Copied(Value);
+
+impl Field for Copied {
+    fn from_text(text: &str) -> Option<Self> {
+        Some(Copied(text.into()))
+    }
+
+    fn from_bool(value: bool) -> Option<Self> {
+        Some(Copied(value.into()))
+    }
+
+    fn from_integer(value: i64) -> Option<Self> {
+        Some(Copied(value.into()))
+    }
+
+    fn from_list<'de, A: SeqAccess<'de>>(list: A, _: Mode) -> Result<Option<Self>, A::Error> {
+        Ok(Some(Copied(Value::deserialize(SeqAccessDeserializer::new(list))?)))
+    }
+
+    fn from_map<'de, A: MapAccess<'de>>(map: A, mode: Mode) -> Result<Option<Self>, A::Error> {
+        Ok(Value::from_map(map, mode)?.map(Copied))
+    }
+}
+
 /// Whether the translation needs an object.
-pub(crate) fn needs(object: &Value) -> bool {
-    match text(object, "kind") {
+pub(crate) fn needs(object: &Seen) -> bool {
+    match &*object.kind {
         "Namespace" | "Node" | "AddressPool" | "BGPPeer" => true,
-        "Service" => object["spec"]["type"] == "LoadBalancer" || object["spec"]["externalIPs"].is_array(),
-        "Secret" => object["data"]["password"].is_string() || name(object) == PASSWORDS_NAME,
-        "ConfigMap" => name(object) == "cilium-config",
+        "Service" => {
+            let spec: BalancedSpec = object.spec();
+            spec.kind == "LoadBalancer" || spec.external_ips.is_some()
+        }
+        "Secret" => object.read::<Password>().encoded.is_some() || object.name() == PASSWORDS_NAME,
+        "ConfigMap" => object.name() == "cilium-config",
         kind => is_among(KINDS, kind),
     }
 }
@@ -51,30 +93,44 @@ struct Announcement {
     communities: Vec<String>,
 }
 
+/// The spec of a new AddressPool.
+#[derive(Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct PoolSpec {
+    addresses: Vec<String>,
+    auto_assign: bool,
+    namespaces: Value,
+    announce: Vec<&'static str>,
+    node_selector: Value,
+    communities: BTreeSet<String>,
+    interfaces: BTreeSet<String>,
+}
+
+/// A new BGPPeer.
+struct Peer {
+    /// Without the pools and the password.
+    spec: Value,
+    pools: Vec<String>,
+}
+
 /// A translation in progress.
 struct Translation<'a> {
-    seen: &'a [Value],
+    seen: &'a [Seen],
     report: &'a mut Report,
-    /// The specs by name.
-    pools: BTreeMap<String, Value>,
-    peers: BTreeMap<String, Value>,
+    /// By name.
+    pools: BTreeMap<String, PoolSpec>,
+    peers: BTreeMap<String, Peer>,
     announcements: Vec<Announcement>,
     /// In Base64, by the names of peers.
-    passwords: BTreeMap<String, Value>,
+    passwords: BTreeMap<String, Option<String>>,
     objects: Vec<Value>,
 }
 
-fn name(object: &Value) -> &str {
-    text(object, "/metadata/name")
-}
-
 /// Whether a selector matches an object. Cilium also selects Services by labels for their namespace and name.
-fn selects(selector: &Value, object: &Value) -> bool {
-    let labels = object["metadata"]["labels"].as_object().into_iter().flatten();
-    let labels = labels.map(|(key, value)| (key.as_str(), text(value, "")));
-    let namespace = text(object, "/metadata/namespace");
-    let own = [(cilium::NAMESPACE, namespace), ("io.kubernetes.service.name", name(object))];
-    let labels = labels.chain(own).map(|(key, value)| (key.into(), value.into())).collect();
+fn selects(selector: &Value, object: &Seen) -> bool {
+    let own = [(cilium::NAMESPACE, object.namespace()), ("io.kubernetes.service.name", object.name())];
+    let labels =
+        object.metadata.labels.iter().chain(own).map(|(key, value)| (key.into(), value.into())).collect();
     LabelSelector::from_structure(Some(selector)).is_some_and(|selector| selector.matches(&labels))
 }
 
@@ -90,8 +146,8 @@ fn exact(entry: &str, has_ends: bool) -> String {
     format!("{first}-{last}")
 }
 
-fn addresses(service: &Value) -> impl Iterator<Item = IpAddr> {
-    list(service, "/status/loadBalancer/ingress").iter().filter_map(|one| text(one, "ip").parse().ok())
+fn addresses(service: &Seen) -> impl Iterator<Item = IpAddr> {
+    service.read::<Balanced>().ingress.into_iter().filter_map(|one| one.ip.parse().ok())
 }
 
 fn object(kind: &str, name: &str, mut spec: Value) -> Value {
@@ -101,7 +157,7 @@ fn object(kind: &str, name: &str, mut spec: Value) -> Value {
 }
 
 /// Translates the objects of MetalLB if it is left out, and those of Cilium. Returns the new objects, and the changed ones.
-pub(crate) fn translate(seen: &[Value], has_metallb: bool, report: &mut Report) -> Vec<Value> {
+pub(crate) fn translate(seen: &[Seen], has_metallb: bool, report: &mut Report) -> Vec<Value> {
     let (pools, peers, announcements, passwords, objects) = Default::default();
     let mut translation = Translation { seen, report, pools, peers, announcements, passwords, objects };
     if has_metallb {
@@ -113,47 +169,59 @@ pub(crate) fn translate(seen: &[Value], has_metallb: bool, report: &mut Report) 
 
 impl<'a> Translation<'a> {
     /// The objects of a kind, whose API version has this beginning.
-    fn all(&self, version: &'a str, kind: &'a str) -> impl Iterator<Item = &'a Value> + Clone + use<'a> {
-        self.seen
-            .iter()
-            .filter(move |one| one["kind"] == kind && text(one, "apiVersion").starts_with(version))
+    fn all(&self, version: &'a str, kind: &'a str) -> impl Iterator<Item = &'a Seen> + Clone + use<'a> {
+        self.seen.iter().filter(move |one| one.kind == kind && one.api_version.starts_with(version))
     }
 
     /// Reports the fields that are set in a part of an object, other than those that are translated or make no difference.
-    fn rest(&mut self, object: &Value, part: &Value, known: &str) {
-        for (field, value) in part.as_object().into_iter().flatten() {
+    fn rest<T: FromTree>(&mut self, object: &Seen, part: &Whole<T>, known: &str) {
+        for (field, value) in part.fields() {
             if is_set(value) && !is_among(known, field) {
                 self.lost(object, field);
             }
         }
     }
 
-    fn lost(&mut self, object: &Value, field: &str) {
+    fn lost(&mut self, object: &Seen, field: &str) {
         self.problem(object, &format!("Skep cannot express this {field}. Check that you can do without it."));
     }
 
-    fn problem(&mut self, object: &Value, text: &str) {
+    fn problem(&mut self, object: &Seen, text: &str) {
         self.report.problem(text, &name_of(object));
     }
 
-    /// Adds a pool or a peer, unless its name is taken.
-    fn add(&mut self, kind: &'a str, own_name: &str, spec: Value, origin: &Value) {
-        let exists = self.all(GROUP, kind).any(|one| name(one) == own_name);
-        let all = if kind == "BGPPeer" { &mut self.peers } else { &mut self.pools };
-        if exists || all.contains_key(own_name) {
-            return self.problem(origin, &format!("There is another {kind} {own_name}. Rename one of them."));
+    /// Whether the name for a new pool or peer is free. `is_new` says whether the translation has none of that name.
+    fn is_free(&mut self, kind: &'a str, name: &str, is_new: bool, origin: &Seen) -> bool {
+        let is_free = is_new && self.all(GROUP, kind).all(|one| one.name() != name);
+        if !is_free {
+            self.problem(origin, &format!("There is another {kind} {name}. Rename one of them."));
         }
-        all.insert(own_name.to_owned(), spec);
+        is_free
     }
 
-    fn secret(&self, namespace: &str, own_name: &str) -> Option<&'a Value> {
-        self.all("v1", "Secret").find(|one| name_of(one) == format!("Secret {namespace}/{own_name}"))
+    /// Adds a pool with the name of its origin, unless that is taken.
+    fn add_pool(&mut self, spec: PoolSpec, origin: &Seen) {
+        let name = origin.name();
+        if self.is_free("AddressPool", name, !self.pools.contains_key(name), origin) {
+            self.pools.insert(name.to_owned(), spec);
+        }
+    }
+
+    /// Adds a peer, unless its name is taken.
+    fn add_peer(&mut self, name: &str, spec: Value, origin: &Seen) {
+        if self.is_free("BGPPeer", name, !self.peers.contains_key(name), origin) {
+            self.peers.insert(name.to_owned(), Peer { spec, pools: Vec::new() });
+        }
+    }
+
+    fn secret(&self, namespace: &str, name: &str) -> Option<&'a Seen> {
+        self.all("v1", "Secret").find(|one| (one.namespace(), one.name()) == (namespace, name))
     }
 
     /// Copies the password of a peer from a Secret.
-    fn password(&mut self, peer: &str, namespace: &str, secret: &str, origin: &Value) {
+    fn password(&mut self, peer: &str, namespace: &str, secret: &str, origin: &Seen) {
         match self.secret(namespace, secret) {
-            Some(secret) => drop(self.passwords.insert(peer.to_owned(), secret["data"]["password"].clone())),
+            Some(secret) => drop(self.passwords.insert(peer.to_owned(), secret.read::<Password>().encoded)),
             None if secret.is_empty() => {}
             None => {
                 self.problem(origin, "The Secret with the password of these objects is missing. Create it.")
@@ -169,17 +237,17 @@ impl<'a> Translation<'a> {
             _ => {
                 self.report
                     .change("Skep has one selector, so it lists the nodes that these select now.", origin);
-                let is_chosen = |node: &&Value| selectors.iter().any(|one| selects(one, node));
+                let is_chosen = |node: &&Seen| selectors.iter().any(|one| selects(one, node));
                 let nodes = self.all("v1", "Node").filter(is_chosen);
-                let names: Value = nodes.map(|node| node["metadata"]["labels"][HOSTNAME].clone()).collect();
+                let names: Vec<_> = nodes.map(|node| node.label(HOSTNAME)).collect();
                 json!({"matchExpressions": [{"key": HOSTNAME, "operator": "In", "values": names}]})
             }
         }
     }
 
     /// Completes a pool by its announcements, and so that its Services keep their addresses.
-    fn announce(&mut self, own_name: &str, spec: &mut Value, services: &[&Value]) {
-        let (pool, any) = (format!("AddressPool {own_name}"), [&Value::Null]);
+    fn announce(&mut self, own_name: &str, spec: &mut PoolSpec, services: &[&Seen]) {
+        let (pool, any) = (format!("AddressPool {own_name}"), [&Seen::default()]);
         let samples = if services.is_empty() { &any[..] } else { services };
         let applies = |one: &&Announcement| {
             one.pools.iter().any(|name| name == own_name)
@@ -210,38 +278,37 @@ impl<'a> Translation<'a> {
             );
         }
         let ways = [("BGP", !bgp.is_empty() || all.is_empty()), ("Layer2", !layer2.is_empty())];
-        spec["announce"] = ways.iter().filter(|(_, is_used)| *is_used).map(|(way, _)| *way).collect();
-        spec["nodeSelector"] = self.nodes(&Vec::from_iter(all.iter().map(|one| one.nodes.clone())), &pool);
-        spec["communities"] = json!(BTreeSet::from_iter(bgp.iter().flat_map(|one| &one.communities)));
+        spec.announce = ways.iter().filter(|(_, is_used)| *is_used).map(|(way, _)| *way).collect();
+        spec.node_selector = self.nodes(&Vec::from_iter(all.iter().map(|one| one.nodes.clone())), &pool);
+        spec.communities = bgp.iter().flat_map(|one| &one.communities).cloned().collect();
         if layer2.iter().all(|one| !one.interfaces.is_empty()) {
-            spec["interfaces"] = json!(BTreeSet::from_iter(layer2.iter().flat_map(|one| &one.interfaces)));
+            spec.interfaces = layer2.iter().flat_map(|one| &one.interfaces).cloned().collect();
         }
         for peer in BTreeSet::from_iter(bgp.iter().flat_map(|one| one.peers.iter().flatten())) {
             if let Some(peer) = self.peers.get_mut(peer) {
-                peer["addressPools"] =
-                    list(peer, "addressPools").iter().cloned().chain([own_name.into()]).collect();
+                peer.pools.push(own_name.to_owned());
             }
         }
         let mut owners = BTreeMap::new();
-        let mut held =
-            services.iter().flat_map(|one| addresses(one).map(|ip| (ip, text(one, "/metadata/namespace"))));
-        if !is_set(&spec["namespaces"])
+        let mut held = services.iter().flat_map(|one| addresses(one).map(|ip| (ip, one.namespace())));
+        if !is_set(&spec.namespaces)
             && held.any(|(ip, namespace)| *owners.entry(ip).or_insert(namespace) != namespace)
         {
-            spec["namespaces"] = self.all("v1", "Namespace").map(name).collect();
+            spec.namespaces = self.all("v1", "Namespace").map(Seen::name).collect();
             let text = "Services of several namespaces share an address, so these pools list all namespaces. Add new ones there.";
             self.report.change(text, &pool);
         }
     }
 
     /// Lets Skep's controller take the addresses of a Service for its own, if the pools have them.
-    fn adopt(&mut self, service: &Value, pools: &[Pool]) {
-        let class = text(service, "/spec/loadBalancerClass");
+    fn adopt(&mut self, service: &Seen, pools: &[Pool]) {
+        let BalancedSpec { kind, class, .. } = service.spec();
+        let class = class.unwrap_or_default();
         let held: Vec<IpAddr> = addresses(service).collect();
-        let namespace = text(service, "/metadata/namespace");
+        let namespace = service.namespace();
         let is_kept = |ip: &IpAddr| pools.iter().any(|pool| pool.contains(*ip) && pool.admits(namespace));
         let is_affected = class.is_empty() || class.starts_with("io.cilium/") || held.iter().any(is_kept);
-        if service["spec"]["type"] != "LoadBalancer" || !is_affected {
+        if kind != "LoadBalancer" || !is_affected {
             return;
         }
         let families = BTreeSet::from_iter(held.iter().map(IpAddr::is_ipv4));
@@ -250,58 +317,57 @@ impl<'a> Translation<'a> {
                         them over. Add the address to an AddressPool, or use another controller.";
             return self.problem(service, text);
         }
-        let mut service = service.clone();
+        let mut tree = service.tree.clone();
         if !class.is_empty() {
-            service["spec"]["loadBalancerClass"] = POOLS_ONLY.into();
+            tree["spec"]["loadBalancerClass"] = POOLS_ONLY.into();
             let text = format!("These Services get the class {POOLS_ONLY}. Write that in their manifests.");
-            self.problem(&service, &text);
+            self.problem(service, &text);
         }
-        let mut managers = list(&service, "/metadata/managedFields").to_vec();
+        let mut managers = list(&tree, "/metadata/managedFields").to_vec();
         managers.retain(|one| one["subresource"] != "status");
         let own = json!({"manager": POOL_MANAGER, "operation": "Update", "apiVersion": "v1", "subresource": "status",
             "fieldsType": "FieldsV1", "fieldsV1": {"f:status": {"f:loadBalancer": {"f:ingress": {}}}}});
-        service["metadata"]["managedFields"] =
-            managers.into_iter().chain(held.first().map(|_| own)).collect();
-        service["status"] = json!({"loadBalancer": service["status"]["loadBalancer"]});
-        self.objects.push(service);
+        tree["metadata"]["managedFields"] = managers.into_iter().chain(held.first().map(|_| own)).collect();
+        tree["status"] = json!({"loadBalancer": tree["status"]["loadBalancer"]});
+        self.objects.push(tree);
     }
 
     fn finish(mut self, has_metallb: bool) -> Vec<Value> {
         let (services, mut pools) = (self.all("v1", "Service"), Vec::new());
         let is_used = has_metallb || !self.pools.is_empty();
         for (own_name, mut spec) in std::mem::take(&mut self.pools) {
-            let ranges: Vec<Range> =
-                list(&spec, "addresses").iter().filter_map(|one| text(one, "").parse().ok()).collect();
-            let is_in = |one: &&Value| addresses(one).any(|ip| ranges.iter().any(|range| range.contains(ip)));
+            let ranges: Vec<Range> = spec.addresses.iter().filter_map(|one| one.parse().ok()).collect();
+            let is_in = |one: &&Seen| addresses(one).any(|ip| ranges.iter().any(|range| range.contains(ip)));
             self.announce(&own_name, &mut spec, &Vec::from_iter(services.clone().filter(is_in)));
-            pools.extend(self.keep(object("AddressPool", &own_name, spec), Pool::parse));
+            pools.extend(self.keep(object("AddressPool", &own_name, json!(spec)), Pool::parse));
         }
-        for (own_name, mut spec) in std::mem::take(&mut self.peers) {
+        for (own_name, Peer { mut spec, pools }) in std::mem::take(&mut self.peers) {
             // A peer without a list gets all pools.
-            if spec["addressPools"].is_null() {
-                spec["addressPools"] = json!(["no-pool"]);
-            }
+            spec["addressPools"] = if pools.is_empty() { json!(["no-pool"]) } else { json!(pools) };
             spec["passwordKey"] = json!(self.passwords.contains_key(&own_name).then_some(&own_name));
             self.keep(object("BGPPeer", &own_name, spec), BgpPeer::parse);
         }
         if !self.passwords.is_empty() {
             let metadata = json!({"namespace": PASSWORDS_NAMESPACE, "name": PASSWORDS_NAME});
             let new = json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata});
-            let mut secret = self.secret(PASSWORDS_NAMESPACE, PASSWORDS_NAME).cloned().unwrap_or(new);
-            self.passwords.iter().for_each(|(peer, password)| secret["data"][peer] = password.clone());
+            let mut secret =
+                self.secret(PASSWORDS_NAMESPACE, PASSWORDS_NAME).cloned().unwrap_or(Seen::new(new));
+            self.passwords.iter().for_each(|(peer, password)| secret.tree["data"][peer] = json!(password));
             let text = "The passwords of BGP peers are copied to a Secret that all nodes can read.";
             self.report.change(text, &name_of(&secret));
-            self.objects.push(secret);
+            self.objects.push(secret.tree);
         }
-        let is_affected =
-            |one: &&Value| is_used || text(one, "/spec/loadBalancerClass").starts_with("io.cilium/");
+        let is_of_cilium = |one: &Seen| {
+            one.spec::<BalancedSpec>().class.is_some_and(|class| class.starts_with("io.cilium/"))
+        };
+        let is_affected = |one: &&Seen| is_used || is_of_cilium(one);
         services.filter(is_affected).for_each(|service| self.adopt(service, &pools));
         self.objects
     }
 
     /// Adds a new object if it is valid.
     fn keep<T>(&mut self, object: Value, parse: fn(&Value) -> Result<T, Vec<FieldError>>) -> Option<T> {
-        let parsed = parse(&object);
+        let (parsed, object) = (parse(&object), Seen::new(object));
         for error in parsed.as_ref().err().into_iter().flatten() {
             self.problem(
                 &object,
@@ -311,7 +377,7 @@ impl<'a> Translation<'a> {
         let parsed = parsed.ok()?;
         let text = "These objects are made from those of MetalLB or Cilium, and Services keep their addresses. Add them to your manifests.";
         self.report.change(text, &name_of(&object));
-        self.objects.push(object);
+        self.objects.push(object.tree);
         Some(parsed)
     }
 }
