@@ -8,27 +8,40 @@ use crate::{Scheduler, State};
 use serde_json::Value;
 use skep_client::Change;
 use skep_object::Object;
-use skep_object::json::{list, text};
-use skep_views::{ClaimObject, CsiDriver, StorageClass, View, VolumeAttachment};
+use skep_views::storage::CsiSource;
+use skep_views::{ClaimObject, CsiDriver, FromTree, StorageClass, View, VolumeAttachment, views};
 use std::collections::BTreeMap;
 
 /// Begins the handles of volumes that are not provisioned yet; drivers choose others.
 const UNBOUND: &str = "unbound:";
 
+views! {
+    struct CsiNode: View {
+        drivers: Box<[Driver]> = "spec" / "drivers",
+    }
+
+    struct Driver {
+        name: String = "name",
+        count: Option<u64> = "allocatable" / "count",
+    }
+
+    /// A PersistentVolume.
+    struct Volume {
+        csi: CsiSource = "spec" / "csi",
+    }
+}
+
 /// The driver and handle of a PersistentVolume; `None` if it is of another type.
 fn csi_volume(volume: &Value) -> Option<CsiVolume> {
-    let driver = text(volume, "/spec/csi/driver").to_owned();
-    let handle = text(volume, "/spec/csi/volumeHandle").to_owned();
+    let CsiSource { driver, volume_handle } = Volume::from_tree(volume).csi;
+    let (driver, handle) = (driver?.to_string(), volume_handle.to_string());
     (!driver.is_empty() && !handle.is_empty()).then_some(CsiVolume { driver, handle })
 }
 
 /// The limits that a CSINode has.
-fn limits(csi_node: &Value) -> BTreeMap<String, usize> {
-    let limit = |driver: &Value| {
-        let count = driver.pointer("/allocatable/count")?.as_u64()?;
-        Some((text(driver, "/name").to_owned(), usize::try_from(count).ok()?))
-    };
-    list(csi_node, "/spec/drivers").iter().filter_map(limit).collect()
+fn limits(csi_node: &CsiNode) -> BTreeMap<String, usize> {
+    let limit = |driver: &Driver| Some((driver.name.clone(), usize::try_from(driver.count?).ok()?));
+    csi_node.drivers.iter().filter_map(limit).collect()
 }
 
 /// Node and volume of a VolumeAttachment.
@@ -62,10 +75,9 @@ impl State {
 impl Scheduler {
     pub(crate) fn csi_node_changed(&self, change: &Change) {
         let Some(latest) = change.latest() else { return };
-        let csi_node = change.new.as_ref().map(|csi_node| csi_node.value()).unwrap_or_default();
+        let csi_node = change.new.as_deref().map(CsiNode::decode).unwrap_or_default();
         let limits = limits(&csi_node);
-        let drivers =
-            list(&csi_node, "/spec/drivers").iter().map(|driver| text(driver, "/name").to_owned()).collect();
+        let drivers = csi_node.drivers.into_iter().map(|driver| driver.name).collect();
         let (mut state, mut is_changed) = (self.state.lock(), false);
         state.cluster.change_csi(&latest.meta().name, |csi| {
             is_changed = csi.limits != limits || csi.drivers != drivers;
@@ -116,8 +128,8 @@ mod tests {
     fn drivers_without_a_count_have_no_limit() {
         let csi_node = json!({"spec": {"drivers": [
             {"name": "a", "allocatable": {"count": 3}}, {"name": "b", "allocatable": {}}, {"name": "c"}]}});
-        assert_eq!(limits(&csi_node), BTreeMap::from([("a".to_owned(), 3)]));
-        assert!(limits(&json!({"spec": {"drivers": null}})).is_empty());
+        assert_eq!(limits(&CsiNode::from_tree(&csi_node)), BTreeMap::from([("a".to_owned(), 3)]));
+        assert!(limits(&CsiNode::from_tree(&json!({"spec": {"drivers": null}}))).is_empty());
     }
 
     #[test]

@@ -4,9 +4,9 @@ use crate::core::model::Pod;
 use crate::{Scheduler, now, reference};
 use serde_json::{Value, json};
 use skep_client::{Patch, WriteOptions};
-use skep_object::json::text;
-use skep_object::{Meta, Object, Status, conditions};
+use skep_object::{Meta, Object, Status};
 use skep_views::collections::PODS;
+use skep_views::{ConditionStatus, Text, View, views};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,6 +14,29 @@ use tokio::time::Instant;
 
 /// Time until the same reason is recorded again.
 const REPEAT_AFTER: Duration = Duration::from_secs(10);
+
+views! {
+    /// What a pod says about earlier attempts.
+    struct Attempted: View {
+        node: Text = "spec" / "nodeName",
+        status: AttemptStatus = "status",
+    }
+
+    struct AttemptStatus {
+        nominated: Text = "nominatedNodeName",
+        conditions: Box<[Recorded]> = "conditions",
+    }
+
+    /// A condition, with its generation, and its time as it was written.
+    struct Recorded {
+        kind: Text = "type",
+        status: ConditionStatus = "status",
+        reason: Text = "reason",
+        message: String = "message",
+        generation: Option<i64> = "observedGeneration",
+        since: Option<Text> = "lastTransitionTime",
+    }
+}
 
 /// The last reason that was recorded for each unschedulable pod, with the generation of the pod. An idle scheduler tries pods after every
 /// change that may help them, which can be many times a second.
@@ -67,32 +90,31 @@ impl Failure {
 
     /// What to change in the status of the pod; `None` if it is up to date, or if the pod was bound after all.
     fn change(&self, pod: &Object) -> Option<Value> {
-        let tree = pod.value();
-        if !text(&tree, "/spec/nodeName").is_empty() {
+        let Attempted { node, status: old } = Attempted::decode(pod);
+        if !node.is_empty() {
             return None;
         }
         let mut status = json!({});
-        let written = text(&tree, "/status/nominatedNodeName");
+        let written = &*old.nominated;
         match &self.nomination {
             Nomination::Set(node) if node != written => status["nominatedNodeName"] = node.as_str().into(),
             Nomination::Clear if !written.is_empty() => status["nominatedNodeName"] = Value::Null,
             _ => {}
         }
-        let old = conditions::find(&tree, "PodScheduled");
-        let since = old.filter(|c| c["status"] == "False").map(|c| c["lastTransitionTime"].clone());
-        let mut condition = json!({
-            "type": "PodScheduled", "status": "False", "reason": self.reason, "message": self.message,
-            "lastTransitionTime": since.unwrap_or_else(now),
-        });
-        if pod.meta().generation > 0 {
-            condition["observedGeneration"] = pod.meta().generation.into();
-        }
-        let is_same = |old: &Value| {
-            ["status", "reason", "message", "observedGeneration"]
-                .iter()
-                .all(|key| old[*key] == condition[*key])
+        let old = old.conditions.iter().find(|one| one.kind == "PodScheduled");
+        let old = old.filter(|old| old.status == ConditionStatus::False);
+        let generation = Some(pod.meta().generation).filter(|generation| *generation > 0);
+        let is_same = |old: &Recorded| {
+            old.reason == self.reason && old.message == self.message && old.generation == generation
         };
         if !old.is_some_and(is_same) {
+            let mut condition = json!({
+                "type": "PodScheduled", "status": "False", "reason": self.reason, "message": self.message,
+                "lastTransitionTime": old.map_or_else(now, |old| json!(old.since)),
+            });
+            if let Some(generation) = generation {
+                condition["observedGeneration"] = generation.into();
+            }
             status["conditions"] = json!([condition]);
         }
         (status != json!({})).then_some(status)

@@ -1,6 +1,6 @@
 //! Retries pods with claims after changes of the objects that decide about their volumes.
 
-use crate::core::claims::{largest_volume, size};
+use crate::core::claims::{StorageCapacity, size};
 use crate::core::plugins::filter::Plugin;
 use crate::{Scheduler, State};
 use serde_json::Value;
@@ -42,17 +42,17 @@ impl State {
     /// namespace and name of a claim.
     fn capacity_changed(&mut self, change: &Change, find: impl Fn(&str, &str) -> Option<Value>) {
         let Some(key) = change.latest().map(|capacity| capacity.meta().key()) else { return };
-        let capacity = change.new.as_ref().map(|capacity| capacity.value());
+        let capacity = change.new.as_deref().map(StorageCapacity::decode);
         self.cluster.capacities.set(key, capacity.as_ref());
         let Some(capacity) = capacity else { return };
-        let old = change.old.as_ref().and_then(|capacity| largest_volume(&capacity.value()));
-        let new = largest_volume(&capacity);
+        let old = change.old.as_ref().and_then(|capacity| StorageCapacity::decode(capacity).largest_volume());
+        let new = capacity.largest_volume();
         if new <= old {
             return;
         }
         let fits_now = |claim: Value| {
             let size = Some(size(&claim));
-            capacity["storageClassName"] == class_of(&claim) && old < size && size <= new
+            capacity.class == class_of(&claim) && old < size && size <= new
         };
         self.queue.retry_for(&[Plugin::VolumeBinding], |pod, _| {
             pod.claims.iter().any(|name| find(&pod.meta.namespace, name).is_some_and(fits_now))

@@ -11,7 +11,9 @@ use skep_object::volume::matching::{NodeRef, candidates, is_accessible, node_aff
 use skep_object::well_known::{BOUND_BY_CONTROLLER, SELECTED_NODE};
 use skep_object::{Object, Status, local_volumes};
 use skep_views::collections::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES};
-use skep_views::{ClaimObject, CsiDriver, PersistentVolume, PersistentVolumeClaim, View, VolumePhase};
+use skep_views::{
+    ClaimObject, CsiDriver, PersistentVolume, PersistentVolumeClaim, StorageClass, View, VolumePhase,
+};
 use std::borrow::Cow;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -221,12 +223,12 @@ impl Scheduler {
                 claim["metadata"]["annotations"][SELECTED_NODE] = node.as_str().into();
             }
             let class = claim.as_ref().and_then(|claim| self.storage_classes.get("", class_of(claim)));
-            let class = class.map(|class| class.value());
             if claim.as_ref().is_some_and(claims::exclusive) {
                 exclusive.push(name.clone());
             }
             let size = claim.as_ref().map(claims::size);
             let reports_capacity = class.as_ref().is_some_and(|class| self.reports_capacity(class));
+            let class = class.map(|class| class.value());
             let volumes = claim.as_ref().map(|claim| volumes.for_claim(claim)).unwrap_or_default();
             let state = claim_state(name, claim.as_ref(), &volumes, class.as_ref(), reports_capacity);
             states.push((size, (name.clone(), state)));
@@ -240,8 +242,8 @@ impl Scheduler {
     }
 
     /// Whether the driver of the class has CSIStorageCapacities.
-    fn reports_capacity(&self, class: &Value) -> bool {
-        let provisioner = class["provisioner"].as_str().unwrap_or_default();
+    fn reports_capacity(&self, class: &Object) -> bool {
+        let provisioner = &*StorageClass::of(class).provisioner;
         let driver = || self.csi_drivers.get("", provisioner);
         let reports = |driver: Arc<Object>| CsiDriver::of(&driver).spec.storage_capacity;
         // Local volumes have no CSIDriver: no object can have a name with a slash.

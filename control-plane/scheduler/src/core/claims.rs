@@ -5,18 +5,62 @@ use super::model::{Node, Pod};
 use super::plugins::filter::Rejection;
 use super::plugins::zone::VolumeZones;
 use serde_json::Value;
-use skep_object::json::{annotation, list, text};
+use skep_object::json::is_deleting;
 use skep_object::selector::{NodeTerm, Requirement};
 use skep_object::validation::resources::quantity;
-use skep_object::volume::class_of;
 use skep_object::volume::matching::{NodeRef, candidates, is_accessible, node_affinity};
 use skep_object::well_known::{BIND_COMPLETED, NO_PROVISIONER, SELECTED_NODE};
 use skep_object::{LabelSelector, Meta, Quantity};
+use skep_views::{FromTree, PersistentVolumeClaim, StorageClass, Text, VolumePhase, views};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 const NO_VOLUMES: &str = "node(s) didn't find available persistent volumes to bind";
 const INACCESSIBLE: &str = "node(s) didn't match PersistentVolume's node affinity";
+
+views! {
+    /// A CSIStorageCapacity.
+    pub struct StorageCapacity: View {
+        class: String = "storageClassName",
+        capacity: Option<Quantity> = "capacity",
+        maximum: Option<Quantity> = "maximumVolumeSize",
+        nodes: Value = "nodeTopology",
+    }
+
+    /// A StorageClass, as far as it limits the nodes.
+    struct Topologies {
+        class: String = "metadata" / "name",
+        allowed: Box<[Topology]> = "allowedTopologies",
+    }
+
+    struct Topology {
+        expressions: Box<[Expression]> = "matchLabelExpressions",
+    }
+
+    struct Expression {
+        key: Option<String> = "key",
+        values: Box<[String]> = "values",
+    }
+
+    /// A PersistentVolume.
+    struct Volume {
+        name: String = "metadata" / "name",
+        size: Quantity = "spec" / "capacity" / "storage",
+    }
+
+    /// A PersistentVolumeClaim.
+    struct Access {
+        modes: Box<[Text]> = "spec" / "accessModes",
+    }
+}
+
+impl StorageCapacity {
+    /// The size of the largest volume that can be provisioned. As upstream, the maximum size of a volume takes precedence over the
+    /// total capacity.
+    pub fn largest_volume(&self) -> Option<Quantity> {
+        self.maximum.or(self.capacity)
+    }
+}
 
 /// Node selector terms of a volume, of which one must match; `None` if every node can access it.
 pub type VolumeAffinity = Option<Vec<NodeTerm>>;
@@ -75,15 +119,18 @@ pub struct Capacities(Index<String, Capacity>);
 
 impl Capacities {
     /// Adds, replaces or removes the capacity with this namespace and name.
-    pub fn set(&mut self, key: String, capacity: Option<&Value>) {
-        let read = |capacity: &Value| {
-            let nodes = LabelSelector::from_structure(capacity.get("nodeTopology"))?;
-            Some((text(capacity, "/storageClassName").to_owned(), largest_volume(capacity)?, nodes))
+    pub fn set(&mut self, key: String, capacity: Option<&StorageCapacity>) {
+        let read = |one: &StorageCapacity| {
+            let (largest, nodes) = (one.largest_volume()?, LabelSelector::from_structure(Some(&one.nodes))?);
+            Some(Capacity {
+                class: one.class.clone(),
+                largest,
+                free: one.capacity.unwrap_or(largest).value(),
+                nodes,
+            })
         };
-        let Some((class, largest, nodes)) = capacity.and_then(read) else { return self.0.remove(&key) };
-        let free =
-            quantity(capacity.and_then(|capacity| capacity.get("capacity"))).unwrap_or(largest).value();
-        let capacity = Capacity { class: class.clone(), largest, free, nodes: nodes.clone() };
+        let Some(capacity) = capacity.and_then(read) else { return self.0.remove(&key) };
+        let (class, nodes) = (capacity.class.clone(), capacity.nodes.clone());
         self.0.put(&key, capacity, By::Selector(Some(&class), &nodes));
     }
 
@@ -97,21 +144,23 @@ impl Capacities {
 }
 
 impl Provisioning {
-    /// `volumes` are all PersistentVolumes.
-    fn new(claim: &Value, volumes: &[Value], class: &Value, reports_capacity: bool) -> Self {
-        let requirement = |row: &Value| {
-            let values = list(row, "/values").iter().filter_map(Value::as_str).map(str::to_owned).collect();
-            Some(Requirement::In(row.get("key")?.as_str()?.to_owned(), values))
-        };
-        let topology = |term: &Value| {
-            LabelSelector(list(term, "/matchLabelExpressions").iter().filter_map(requirement).collect())
-        };
-        let selected = annotation(claim, SELECTED_NODE);
+    /// `available` finds the available volumes that satisfy the claim.
+    fn new(
+        claim: &PersistentVolumeClaim,
+        available: impl FnOnce() -> Vec<Candidate>,
+        class: &Value,
+        reports_capacity: bool,
+    ) -> Self {
+        let Topologies { class, allowed } = Topologies::from_tree(class);
+        let requirement = |row: Expression| Some(Requirement::In(row.key?, row.values.into()));
+        let topology =
+            |term: Topology| LabelSelector(term.expressions.into_iter().filter_map(requirement).collect());
+        let selected = claim.metadata.annotation(SELECTED_NODE);
         Provisioning {
-            available: if selected.is_none() { available(claim, volumes) } else { Vec::new() },
+            available: if selected.is_none() { available() } else { Vec::new() },
             selected: selected.map(str::to_owned),
-            topologies: list(class, "/allowedTopologies").iter().map(topology).collect(),
-            storage: reports_capacity.then(|| (text(class, "/metadata/name").to_owned(), size(claim))),
+            topologies: allowed.into_iter().map(topology).collect(),
+            storage: reports_capacity.then(|| (class, claim.spec.requested.unwrap_or_default())),
         }
     }
 
@@ -130,34 +179,25 @@ impl Provisioning {
     }
 }
 
-fn available(claim: &Value, volumes: &[Value]) -> Vec<Candidate> {
-    let candidate = |volume: &Value| Candidate {
-        name: text(volume, "/metadata/name").to_owned(),
-        node_affinity: node_affinity(volume),
-        usage: (
-            class_of(claim).to_owned(),
-            size(claim).value(),
-            quantity(volume.pointer("/spec/capacity/storage")).unwrap_or_default().value(),
-        ),
+/// `tree` is that of the claim.
+fn available(claim: &PersistentVolumeClaim, tree: &Value, volumes: &[Value]) -> Vec<Candidate> {
+    let requested = claim.spec.requested.unwrap_or_default().value();
+    let candidate = |volume: &Value| {
+        let Volume { name, size } = Volume::from_tree(volume);
+        let usage = (claim.class().to_owned(), requested, size.value());
+        Candidate { name, node_affinity: node_affinity(volume), usage }
     };
-    candidates(claim, volumes).into_iter().map(candidate).collect()
+    candidates(tree, volumes).into_iter().map(candidate).collect()
 }
 
 /// Whether only one pod may use the claim (`ReadWriteOncePod`).
 pub fn exclusive(claim: &Value) -> bool {
-    list(claim, "/spec/accessModes").iter().any(|mode| mode == "ReadWriteOncePod")
+    Access::from_tree(claim).modes.iter().any(|mode| mode == "ReadWriteOncePod")
 }
 
 /// The requested storage.
 pub fn size(claim: &Value) -> Quantity {
     quantity(claim.pointer("/spec/resources/requests/storage")).unwrap_or_default()
-}
-
-/// The size of the largest volume that can be provisioned by a CSIStorageCapacity. As upstream, the maximum size of a volume takes
-/// precedence over the total capacity.
-pub fn largest_volume(capacity: &Value) -> Option<Quantity> {
-    let maximum = capacity.get("maximumVolumeSize").filter(|size| !size.is_null());
-    quantity(maximum.or_else(|| capacity.get("capacity")))
 }
 
 /// The claims of a pod, smallest request first, so that small claims leave the large volumes to the others.
@@ -188,34 +228,35 @@ pub fn claim_state(
     reports_capacity: bool,
 ) -> ClaimState {
     let blocked = |why: String| ClaimState::Blocked(format!("persistentvolumeclaim {name:?} {why}"));
-    let Some(claim) = claim else { return blocked("not found".into()) };
-    if !text(claim, "/metadata/deletionTimestamp").is_empty() {
+    let Some(tree) = claim else { return blocked("not found".into()) };
+    if is_deleting(tree) {
         return blocked("is being deleted".into());
     }
-    let volume = text(claim, "/spec/volumeName");
-    if text(claim, "/status/phase") == "Lost" {
+    let claim = PersistentVolumeClaim::from_tree(tree);
+    let volume = &*claim.spec.volume_name;
+    if claim.status.phase == VolumePhase::Lost {
         return blocked(format!("bound to non-existent persistentvolume {volume:?}"));
     }
-    let bound = claim.pointer("/metadata/annotations").is_some_and(|all| all.get(BIND_COMPLETED).is_some());
-    if bound && !volume.is_empty() {
-        return match volumes.iter().find(|v| text(v, "/metadata/name") == volume) {
+    if claim.metadata.annotation(BIND_COMPLETED).is_some() && !volume.is_empty() {
+        return match volumes.iter().find(|one| Volume::from_tree(one).name == volume) {
             Some(volume) => ClaimState::Bound(node_affinity(volume), VolumeZones::of(volume)),
             None => ClaimState::Blocked(
                 "node(s) unavailable due to one or more pvc(s) bound to non-existent pv(s)".into(),
             ),
         };
     }
-    let waits = |class: &&Value| text(class, "/volumeBindingMode") == "WaitForFirstConsumer";
+    let view = class.map(StorageClass::from_tree).unwrap_or_default();
     // A claim that already names its volume is bound without waiting for a pod.
-    let class = class.filter(waits).filter(|_| volume.is_empty() && !class_of(claim).is_empty());
-    let Some(class) = class else {
+    let Some(class) =
+        class.filter(|_| view.waits_for_consumer() && volume.is_empty() && !claim.class().is_empty())
+    else {
         return ClaimState::Blocked("pod has unbound immediate PersistentVolumeClaims".into());
     };
-    let provisioned = !matches!(text(class, "/provisioner"), "" | NO_PROVISIONER);
-    if provisioned {
-        return ClaimState::Provision(Provisioning::new(claim, volumes, class, reports_capacity));
+    let available = || available(&claim, tree, volumes);
+    match &*view.provisioner {
+        "" | NO_PROVISIONER => ClaimState::Unbound(available()),
+        _ => ClaimState::Provision(Provisioning::new(&claim, available, class, reports_capacity)),
     }
-    ClaimState::Unbound(available(claim, volumes))
 }
 
 impl ClaimStates {
@@ -354,7 +395,7 @@ mod tests {
     fn indexed(capacities: Option<&[Value]>) -> Capacities {
         let mut all = Capacities::default();
         for (number, capacity) in capacities.into_iter().flatten().enumerate() {
-            all.set(number.to_string(), Some(capacity));
+            all.set(number.to_string(), Some(&StorageCapacity::from_tree(capacity)));
         }
         all
     }

@@ -8,8 +8,16 @@ use skep_client::{DeleteOptions, Patch, WriteOptions};
 use skep_object::device_claims::{CLASS_RESOURCE, EXTENDED, is_extended_claim};
 use skep_object::{Object, Status};
 use skep_views::collections::{PODS, RESOURCE_CLAIMS};
+use skep_views::{Text, View, views};
 use std::cmp::Reverse;
 use std::sync::Arc;
+
+views! {
+    struct DeviceClass: View {
+        created: Text = "metadata" / "creationTimestamp",
+        resource: Option<Text> = "spec" / "extendedResourceName",
+    }
+}
 
 impl super::DeviceSources {
     /// The DeviceClass that provides an extended resource; the newest if several do.
@@ -17,15 +25,11 @@ impl super::DeviceSources {
         if let Some(name) = resource.strip_prefix(CLASS_RESOURCE) {
             return self.classes.get("", name);
         }
-        let provides = |class: &Value| {
-            class.pointer("/spec/extendedResourceName").is_some_and(|provided| provided == resource)
-        };
-        let created = |class: &Value| {
-            let time = class.pointer("/metadata/creationTimestamp").and_then(Value::as_str);
-            time.unwrap_or_default().to_owned()
-        };
-        let all = self.classes.filter(|class| provides(&class.value())).into_iter();
-        all.max_by_key(|class| (created(&class.value()), Reverse(class.meta().name.clone())))
+        let all = self
+            .classes
+            .filter(|class| DeviceClass::decode(class).resource.is_some_and(|its| its == resource));
+        all.into_iter()
+            .max_by_key(|class| (DeviceClass::decode(class).created, Reverse(class.meta().name.clone())))
     }
 }
 

@@ -5,8 +5,10 @@ use super::inventory::NodeAccess;
 use super::request::{Alternative, ClaimRequest, refers};
 use super::search::Selection;
 use super::usage::{AllocatedDevice, Amounts};
+use super::views::Rule;
 use serde_json::{Value, json};
 use skep_object::json::list;
+use skep_views::FromTree;
 use std::collections::BTreeMap;
 
 /// The field with the ID of a share.
@@ -49,7 +51,7 @@ impl Allocation {
                 result["tolerations"] = alternative.declared_tolerations.clone().into();
             }
             for field in ["bindingConditions", "bindingFailureConditions"] {
-                let conditions = list(&device.entry, &format!("/{field}"));
+                let conditions = list(&device.entry, field);
                 if !conditions.is_empty() {
                     result[field] = conditions.to_vec().into();
                 }
@@ -123,9 +125,9 @@ fn config(claim: &ClaimRequest, chosen: &[&Alternative]) -> Vec<Value> {
         all.extend(config.iter().map(|config| entry("FromClass", config, requests.clone())));
     }
     for config in &claim.config {
-        let requests = list(config, "/requests");
-        if chosen.iter().any(|alternative| refers(requests, &alternative.name)) {
-            all.push(entry("FromClaim", config, requests.to_vec()));
+        let requests = Rule::from_tree(config).requests;
+        if chosen.iter().any(|alternative| refers(&requests, &alternative.name)) {
+            all.push(entry("FromClaim", config, requests.iter().map(|name| name.as_str().into()).collect()));
         }
     }
     all
@@ -139,7 +141,7 @@ fn node_selector(selected: &[&Selection<'_>], node: &str) -> Option<Value> {
     };
     let mut term = json!({});
     for selection in selected {
-        if selection.device.entry.get("bindsToNode") == Some(&Value::Bool(true)) {
+        if selection.device.binds_to_node {
             return only(node);
         }
         match &*selection.device.nodes {
@@ -148,8 +150,8 @@ fn node_selector(selected: &[&Selection<'_>], node: &str) -> Option<Value> {
             // Slices have a single term.
             NodeAccess::Selected { selector, .. } => {
                 for field in ["matchFields", "matchExpressions"] {
-                    for requirement in list(selector, &format!("/nodeSelectorTerms/0/{field}")) {
-                        let mut known = list(&term, &format!("/{field}")).to_vec();
+                    for requirement in selector.terms.iter().take(1).flat_map(|first| list(first, field)) {
+                        let mut known = list(&term, field).to_vec();
                         if !known.contains(requirement) {
                             known.push(requirement.clone());
                             term[field] = known.into();

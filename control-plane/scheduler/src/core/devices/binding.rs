@@ -1,10 +1,10 @@
 //! Devices that need time after their allocation, such as those that are attached over a fabric (KEP-5007): the pod is bound once their
 //! driver reports that they are ready.
 
+use super::views::{Allocated, Granted, GrantedDevice};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
-use skep_object::device_claims::allocation;
-use skep_object::json::{list, text};
+use skep_views::{Condition, ConditionStatus, FromTree, Text};
 
 /// How long a driver may take, counted from the allocation.
 const BINDING_TIMEOUT: SignedDuration = SignedDuration::from_secs(600);
@@ -22,47 +22,38 @@ pub enum Readiness {
 
 /// Whether a device in `status.allocation` of a claim has conditions for binding pods.
 pub fn has_binding_conditions(allocation: &Value) -> bool {
-    let conditions = |result: &Value| !list(result, "/bindingConditions").is_empty();
-    list(allocation, "/devices/results").iter().any(conditions)
-}
-
-/// The condition of this type that a driver reports as true.
-fn reported<'v>(report: &'v Value, kind: &Value) -> Option<&'v Value> {
-    let is_true =
-        |condition: &&Value| condition.get("type") == Some(kind) && text(condition, "/status") == "True";
-    list(report, "/conditions").iter().find(is_true)
+    Allocated::from_tree(allocation).results.iter().any(|result| !result.binding_conditions.is_empty())
 }
 
 /// Whether the devices of a claim are ready.
 pub fn readiness(claim: &Value, now: Timestamp) -> Readiness {
-    let name = text(claim, "/metadata/name");
-    let Some(allocation) = allocation(claim) else {
+    let Granted { metadata, status } = Granted::from_tree(claim);
+    let name = metadata.name;
+    let Some(allocation) = status.allocation else {
         return Readiness::Failed(format!("claim {name} lost its devices in the meantime"));
     };
     let mut is_ready = true;
-    for result in list(allocation, "/devices/results") {
-        let conditions = list(result, "/bindingConditions");
-        let is_same = |report: &&Value| {
-            ["driver", "pool", "device", "shareID"].iter().all(|f| report.get(f) == result.get(f))
+    for result in &allocation.results {
+        let GrantedDevice { driver, pool, device, share, .. } = result;
+        let is_same = |one: &&GrantedDevice| {
+            (&one.driver, &one.pool, &one.device, &one.share) == (driver, pool, device, share)
         };
-        let report = list(claim, "/status/devices").iter().find(is_same).unwrap_or(&Value::Null);
-        let mut failures = list(result, "/bindingFailureConditions").iter();
-        if let Some(failure) = failures.find_map(|kind| reported(report, kind)) {
-            let part = |field| text(failure, field);
-            let (device, kind, reason) = (text(result, "/device"), part("/type"), part("/reason"));
+        let report = status.devices.iter().find(is_same);
+        let reported = |kind: &Text| Condition::find(&report?.conditions, kind, ConditionStatus::True);
+        if let Some(Condition { kind, reason, message, .. }) =
+            result.failure_conditions.iter().find_map(reported)
+        {
             return Readiness::Failed(format!(
-                "device binding failed: claim {name}, device {device}: {kind}, {reason}: {}",
-                part("/message")
+                "device binding failed: claim {name}, device {device}: {kind}, {reason}: {message}"
             ));
         }
-        is_ready &= conditions.iter().all(|kind| reported(report, kind).is_some());
+        is_ready &= result.binding_conditions.iter().all(|kind| reported(kind).is_some());
     }
     if is_ready {
         return Readiness::Ready;
     }
-    let since = text(allocation, "/allocationTimestamp").parse::<Timestamp>();
-    match since.map(|since| now.duration_since(since) > BINDING_TIMEOUT) {
-        Ok(true) => Readiness::Failed(format!(
+    match allocation.time.map(|since| now.duration_since(since) > BINDING_TIMEOUT) {
+        Some(true) => Readiness::Failed(format!(
             "device binding timeout: the driver has not made the devices of claim {name} ready within {} seconds",
             BINDING_TIMEOUT.as_secs()
         )),

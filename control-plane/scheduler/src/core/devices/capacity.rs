@@ -1,10 +1,8 @@
 //! Capacities of devices, and what a request takes of them if several claims can have the device (KEP-5075).
 
-use serde_json::Value;
+use super::views::{CapacityEntry, RequestPolicy, ValidRange};
 use skep_object::Quantity;
-use skep_object::json::list;
 use skep_object::quantity::QuantityFormat;
-use skep_object::validation::resources::quantity;
 
 /// The amounts that requests can take.
 #[derive(Clone, Debug)]
@@ -33,21 +31,14 @@ pub(super) struct Capacity {
 
 impl Capacity {
     /// Reads an entry of a device's `capacity`.
-    pub(super) fn read(name: &str, entry: &Value) -> Option<Self> {
-        let amount = |pointer: &str| quantity(entry.pointer(pointer));
-        let total = amount("/value")?;
-        let options = list(entry, "/requestPolicy/validValues");
-        let policy = match amount("/requestPolicy/validRange/min") {
-            Some(min) => Policy::Range {
-                min,
-                max: amount("/requestPolicy/validRange/max"),
-                step: amount("/requestPolicy/validRange/step"),
-            },
-            None if options.is_empty() => Policy::Any,
-            None => Policy::Options(options.iter().filter_map(|option| quantity(Some(option))).collect()),
+    pub(super) fn read(name: &str, entry: &CapacityEntry) -> Option<Self> {
+        let (total, RequestPolicy { default, options, range }) = (entry.value?, &entry.policy);
+        let policy = match *range {
+            ValidRange { min: Some(min), max, step } => Policy::Range { min, max, step },
+            _ if options.is_empty() => Policy::Any,
+            _ => Policy::Options(options.to_vec()),
         };
-        let default = amount("/requestPolicy/default").unwrap_or(total);
-        Some(Capacity { name: name.to_owned(), total, default, policy })
+        Some(Capacity { name: name.to_owned(), total, default: default.unwrap_or(total), policy })
     }
 
     /// What a request for this amount takes; none if the policy has no amount that is large enough.
@@ -82,12 +73,14 @@ fn round_up(requested: Quantity, min: Quantity, step: Quantity) -> Quantity {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use serde_json::{Value, json};
+    use skep_views::FromTree;
 
     #[test]
     fn requests_are_rounded_up_to_what_the_policy_allows() {
         let taken = |policy: Value, requested: Option<&str>| {
-            let capacity = Capacity::read("m", &json!({"value": "40Gi", "requestPolicy": policy})).unwrap();
+            let entry = CapacityEntry::from_tree(&json!({"value": "40Gi", "requestPolicy": policy}));
+            let capacity = Capacity::read("m", &entry).unwrap();
             let requested = requested.map(|text| Quantity::parse(text).unwrap());
             capacity.taken_by(requested).map(|amount| amount.to_string())
         };

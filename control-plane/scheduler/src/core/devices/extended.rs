@@ -4,13 +4,28 @@
 use super::request::{Alternative, ClaimRequest, Definitions};
 use crate::core::model::Node;
 use serde_json::{Value, json};
-use skep_object::Meta;
 use skep_object::device_claims::{CLASS_RESOURCE, EXTENDED, EXTENDED_CLAIM, GROUP};
-use skep_object::json::{list, text};
-use skep_object::validation::resources::{is_extended, quantity};
+use skep_object::validation::resources::is_extended;
+use skep_object::{Meta, Quantity};
+use skep_views::{FromTree, Text, views};
+use std::collections::BTreeMap;
 
 /// Maximum length of the name to which the API server adds random characters.
 const PREFIX_MAX: usize = 57;
+
+views! {
+    /// The spec of a pod.
+    struct Containers {
+        init: Box<[Container]> = "initContainers",
+        others: Box<[Container]> = "containers",
+    }
+
+    struct Container {
+        name: String = "name",
+        restart_policy: Text = "restartPolicy",
+        requests: BTreeMap<Text, Quantity> = "resources" / "requests",
+    }
+}
 
 /// A container's request for an extended resource.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,21 +42,18 @@ pub struct ContainerRequest {
 
 /// The extended resources that the containers of a pod request, in the order of the containers.
 pub fn container_requests(spec: &Value) -> Vec<ContainerRequest> {
-    let init = list(spec, "/initContainers").iter();
-    let init = init.map(|container| (container, text(container, "/restartPolicy") != "Always"));
-    let others = list(spec, "/containers").iter().map(|container| (container, false));
+    let Containers { init, others } = Containers::from_tree(spec);
+    let init = init.iter().map(|container| (container, container.restart_policy != "Always"));
+    let others = others.iter().map(|container| (container, false));
     let mut all = Vec::new();
     for (number, (container, is_brief)) in init.chain(others).enumerate() {
-        let requests = container.pointer("/resources/requests").and_then(Value::as_object);
-        let mut requests: Vec<(&String, &Value)> = requests.into_iter().flatten().collect();
-        requests.sort_by_key(|(resource, _)| *resource);
-        for (position, (resource, amount)) in requests.into_iter().enumerate() {
-            let count = quantity(Some(amount)).map_or(0, |amount| amount.value());
+        for (position, (resource, amount)) in container.requests.iter().enumerate() {
+            let count = amount.value();
             if count > 0 && (is_extended(resource) || resource.starts_with(CLASS_RESOURCE)) {
                 all.push(ContainerRequest {
-                    container: text(container, "/name").to_owned(),
+                    container: container.name.clone(),
                     is_brief,
-                    resource: resource.clone(),
+                    resource: resource.to_string(),
                     name: format!("container-{number}-request-{position}"),
                     count,
                 });

@@ -2,14 +2,13 @@
 
 use super::capacity::Capacity;
 use super::usage::DevicesInUse;
+use super::views::{Entry, NodeSelector, Slice, SliceSpec};
 use crate::core::model::Node;
-use serde_json::{Map, Value};
+use serde_json::Value;
 use skep_object::Quantity;
-use skep_object::json::{list, text};
 use skep_object::selector::NodeTerm;
 use skep_object::taint::Taint;
-use skep_object::validation::resources::quantity;
-use skep_views::DeviceTaintRule;
+use skep_views::{DeviceTaintRule, FromTree};
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -43,32 +42,24 @@ pub(super) enum NodeAccess {
         /// The terms.
         terms: Vec<NodeTerm>,
         /// The NodeSelector from which they were read.
-        selector: Value,
+        selector: NodeSelector,
     },
-}
-
-/// The entries of a map; none if there is no map.
-pub(super) fn entries<'v>(tree: &'v Value, field: &str) -> impl Iterator<Item = (&'v String, &'v Value)> {
-    tree.get(field).and_then(Value::as_object).into_iter().flat_map(Map::iter)
-}
-
-/// The terms of a NodeSelector.
-pub(super) fn node_terms(selector: &Value) -> Vec<NodeTerm> {
-    list(selector, "/nodeSelectorTerms").iter().map(NodeTerm::from_structure).collect()
 }
 
 impl NodeAccess {
     /// Reads the fields of a ResourceSlice or device.
-    fn read(at: &Value) -> Option<Self> {
-        let node = text(at, "/nodeName");
+    fn read(node: &str, is_for_all: bool, selector: Option<&NodeSelector>) -> Option<Self> {
         if !node.is_empty() {
             return Some(NodeAccess::Node(node.to_owned()));
         }
-        if at.get("allNodes") == Some(&Value::Bool(true)) {
+        if is_for_all {
             return Some(NodeAccess::All);
         }
-        let selector = at.get("nodeSelector").filter(|selector| selector.is_object())?;
-        Some(NodeAccess::Selected { terms: node_terms(selector), selector: selector.clone() })
+        selector.map(|selector| NodeAccess::Selected { terms: selector.parse(), selector: selector.clone() })
+    }
+
+    fn of_slice(spec: &SliceSpec) -> Option<Self> {
+        NodeAccess::read(&spec.node_name, spec.all_nodes, spec.node_selector.as_ref())
     }
 
     fn includes(&self, node: &Node) -> bool {
@@ -93,6 +84,8 @@ pub(super) struct Device {
     pub(super) taints: Vec<Taint>,
     /// Whether several claims can have it, each with a share of its capacities.
     pub(super) is_shared: bool,
+    /// Whether its allocation is only for the node that was chosen.
+    pub(super) binds_to_node: bool,
     /// Its capacities.
     pub(super) capacities: Vec<Capacity>,
     /// What it consumes of the counters of its pool, by their positions in the inventory.
@@ -119,28 +112,26 @@ impl Device {
 type CounterPositions<'v> = BTreeMap<(&'v str, &'v str), usize>;
 
 /// Adds the counters of a pool to `totals`; none if they contradict each other.
-fn read_counters<'v>(specs: &[&'v Value], totals: &mut Vec<Quantity>) -> Option<CounterPositions<'v>> {
+fn read_counters<'v>(specs: &'v [SliceSpec], totals: &mut Vec<Quantity>) -> Option<CounterPositions<'v>> {
     let (mut positions, mut sets) = (CounterPositions::new(), BTreeSet::new());
-    for set in specs.iter().copied().flat_map(|spec| list(spec, "/sharedCounters")) {
-        let name = text(set, "/name");
-        if !sets.insert(name) {
+    for set in specs.iter().flat_map(|spec| &spec.shared_counters) {
+        if !sets.insert(&set.name) {
             return None;
         }
-        for (counter, total) in entries(set, "counters") {
-            positions.insert((name, counter.as_str()), totals.len());
-            totals.push(quantity(total.get("value"))?);
+        for (counter, total) in &set.counters {
+            positions.insert((set.name.as_str(), counter.as_str()), totals.len());
+            totals.push(total.value?);
         }
     }
     Some(positions)
 }
 
 /// What a device consumes of the counters of its pool; none if it names one that does not exist.
-fn consumption(device: &Value, positions: &CounterPositions<'_>) -> Option<Vec<(usize, Quantity)>> {
+fn consumption(device: &Entry, positions: &CounterPositions<'_>) -> Option<Vec<(usize, Quantity)>> {
     let mut consumed = Vec::new();
-    for set in list(device, "/consumesCounters") {
-        for (counter, amount) in entries(set, "counters") {
-            let position = positions.get(&(text(set, "/counterSet"), counter.as_str()))?;
-            consumed.push((*position, quantity(amount.get("value"))?));
+    for one in &device.consumes {
+        for (counter, amount) in &one.counters {
+            consumed.push((*positions.get(&(one.set.as_str(), counter.as_str()))?, amount.value?));
         }
     }
     Some(consumed)
@@ -165,11 +156,10 @@ pub struct Inventory {
 impl Inventory {
     /// Reads ResourceSlices. Of each pool, only the slices of the latest generation count, and only if all of them are there.
     pub fn new(slices: &[Value]) -> Self {
-        let generation = |spec: &Value| spec.pointer("/pool/generation").and_then(Value::as_i64).unwrap_or(0);
-        let mut pools: BTreeMap<(&str, &str), Vec<&Value>> = BTreeMap::new();
-        for spec in slices.iter().filter_map(|slice| slice.get("spec")) {
-            let pool = pools.entry((text(spec, "/driver"), text(spec, "/pool/name"))).or_default();
-            match pool.first().map(|known| generation(spec).cmp(&generation(known))) {
+        let mut pools: BTreeMap<_, Vec<SliceSpec>> = BTreeMap::new();
+        for spec in slices.iter().filter_map(|slice| Slice::from_tree(slice).spec) {
+            let pool = pools.entry((spec.driver.clone(), spec.pool.name.clone())).or_default();
+            match pool.first().map(|known| spec.pool.generation.cmp(&known.pool.generation)) {
                 Some(Ordering::Less) => {}
                 Some(Ordering::Greater) => *pool = vec![spec],
                 Some(Ordering::Equal) | None => pool.push(spec),
@@ -177,54 +167,50 @@ impl Inventory {
         }
         let mut inventory = Inventory::default();
         for ((driver, pool), specs) in pools {
-            inventory.add_pool(driver, pool, &specs);
+            inventory.add_pool(&driver, &pool, specs);
         }
         inventory
     }
 
-    fn add_pool(&mut self, driver: &str, pool: &str, specs: &[&Value]) {
-        let wanted = specs.first().and_then(|spec| spec.pointer("/pool/resourceSliceCount")?.as_u64());
-        let is_complete = wanted == u64::try_from(specs.len()).ok();
-        let mut names = BTreeSet::new();
-        let mut devices = specs.iter().flat_map(|spec| list(spec, "/devices"));
-        let is_unique = devices.all(|device| names.insert(text(device, "/name")));
+    fn add_pool(&mut self, driver: &str, pool: &str, specs: Vec<SliceSpec>) {
+        let is_complete =
+            specs.first().and_then(|spec| spec.pool.slice_count) == u64::try_from(specs.len()).ok();
+        let entries: Vec<Entry> = specs.iter().flat_map(|spec| &spec.devices).map(Entry::from_tree).collect();
+        let is_unique = BTreeSet::from_iter(entries.iter().map(|entry| &entry.name)).len() == entries.len();
         let counters_before = self.counters.len();
-        let consumed = read_counters(specs, &mut self.counters).and_then(|positions| {
-            let devices = specs.iter().flat_map(|spec| list(spec, "/devices"));
-            devices.map(|device| consumption(device, &positions)).collect::<Option<Vec<_>>>()
+        let consumed = read_counters(&specs, &mut self.counters).and_then(|positions| {
+            entries.iter().map(|entry| consumption(entry, &positions)).collect::<Option<Vec<_>>>()
         });
         let Some(consumed) = consumed.filter(|_| is_complete && is_unique) else {
             self.counters.truncate(counters_before);
-            let nodes = specs.iter().filter_map(|spec| NodeAccess::read(spec));
+            let nodes = specs.iter().filter_map(NodeAccess::of_slice);
             self.unsettled.extend(nodes.map(|nodes| (format!("{driver}/{pool}"), nodes)));
             return;
         };
-        let mut consumed = consumed.into_iter();
-        let mut devices = specs.iter().flat_map(|spec| list(spec, "/devices"));
-        let is_slow = devices.any(|device| !list(device, "/bindingConditions").is_empty());
+        let is_slow = entries.iter().any(|entry| !entry.binding_conditions.is_empty());
+        let mut entries = entries.into_iter().zip(consumed);
         let (driver, pool): (Arc<str>, Arc<str>) = (driver.into(), pool.into());
         for spec in specs {
-            let of_slice = NodeAccess::read(spec).map(Arc::new);
-            for entry in list(spec, "/devices") {
-                let counters = consumed.next().unwrap_or_default();
-                let own = || NodeAccess::read(entry).map(Arc::new);
-                let Some(nodes) = of_slice.clone().or_else(own) else { continue };
-                let taints = entry.get("taints").cloned().unwrap_or_default();
+            let of_slice = NodeAccess::of_slice(&spec).map(Arc::new);
+            for (tree, (entry, counters)) in spec.devices.into_iter().zip(&mut entries) {
+                let own =
+                    || NodeAccess::read(&entry.node_name, entry.all_nodes, entry.node_selector.as_ref());
+                let Some(nodes) = of_slice.clone().or_else(|| own().map(Arc::new)) else { continue };
+                let capacities = entry.capacity.iter().filter_map(|(name, one)| Capacity::read(name, one));
                 self.add(Arc::new(Device {
                     id: DeviceId {
                         driver: driver.clone(),
                         pool: pool.clone(),
-                        device: text(entry, "/name").into(),
+                        device: entry.name.as_str().into(),
                     },
                     nodes,
-                    taints: serde_json::from_value(taints).unwrap_or_default(),
-                    is_shared: entry.get("allowMultipleAllocations") == Some(&Value::Bool(true)),
-                    capacities: entries(entry, "capacity")
-                        .filter_map(|(name, capacity)| Capacity::read(name, capacity))
-                        .collect(),
+                    taints: entry.taints.into(),
+                    is_shared: entry.is_shared,
+                    binds_to_node: entry.binds_to_node,
+                    capacities: capacities.collect(),
                     counters,
                     is_slow,
-                    entry: Arc::new(entry.clone()),
+                    entry: Arc::new(tree),
                 }));
             }
         }

@@ -10,6 +10,7 @@ mod request;
 mod reservation;
 mod search;
 mod usage;
+mod views;
 
 pub use allocation::Allocation;
 pub use binding::{Readiness, has_binding_conditions, readiness};
@@ -23,14 +24,14 @@ pub use usage::{AllocatedDevice, Amounts, DevicesInUse};
 use super::fit::FitError;
 use super::model::Node;
 use super::plugins::filter::Rejection;
-use inventory::node_terms;
 use search::{Selection, Supply, search};
 use serde_json::Value;
 use skep_object::Quantity;
-use skep_object::device_claims::{allocation, is_reserved_for, users};
-use skep_object::json::text;
+use skep_object::device_claims::{is_reserved_for, users};
 use skep_object::selector::NodeTerm;
+use skep_views::FromTree;
 use std::sync::{Arc, OnceLock};
+use views::Granted;
 
 /// Worded as upstream's.
 const ELSEWHERE: &str = "resourceclaim not available on the node";
@@ -55,10 +56,10 @@ pub struct AllocatedClaim {
 impl AllocatedClaim {
     /// Reads a claim for the pod with this uid.
     pub fn read(claim: &Value, pod: &str) -> Self {
-        let selector = allocation(claim).and_then(|allocation| allocation.get("nodeSelector"));
+        let Granted { metadata, status } = Granted::from_tree(claim);
         AllocatedClaim {
-            name: text(claim, "/metadata/name").to_owned(),
-            nodes: selector.filter(|selector| !selector.is_null()).map(node_terms),
+            name: metadata.name,
+            nodes: status.allocation.and_then(|allocation| Some(allocation.nodes?.parse())),
             is_free: users(claim).is_empty() || users(claim).len() == 1 && is_reserved_for(claim, pod),
         }
     }

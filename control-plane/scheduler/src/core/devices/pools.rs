@@ -5,10 +5,21 @@ use super::request::BLOCKING_EFFECTS;
 use crate::core::work;
 use serde_json::Value;
 use skep_object::Object;
-use skep_object::json::text;
-use skep_views::DeviceTaintRule;
+use skep_views::{DeviceTaintRule, View, views};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+
+views! {
+    /// A ResourceSlice without its devices.
+    struct Member: View {
+        spec: MemberSpec = "spec",
+    }
+
+    struct MemberSpec {
+        driver: String = "driver",
+        pool: String = "pool" / "name",
+    }
+}
 
 #[derive(Default)]
 struct Pool {
@@ -35,8 +46,8 @@ impl Pools {
         self.inventory = None;
         for (slice, is_present) in [(old, false), (new, true)] {
             let Some(slice) = slice else { continue };
-            let tree = slice.value();
-            let key = ["/spec/driver", "/spec/pool/name"].map(|pointer| text(&tree, pointer).to_owned());
+            let MemberSpec { driver, pool } = Member::decode(slice).spec;
+            let key = [driver, pool];
             let Pool { mut slices, .. } = self.pools.remove(&key).unwrap_or_default();
             match is_present {
                 true => slices.insert(slice.meta().name.clone(), slice.clone()),

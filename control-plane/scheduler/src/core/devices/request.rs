@@ -4,13 +4,13 @@ use super::SELECTOR_FAILED;
 use super::capacity::Capacity;
 use super::inventory::Device;
 use super::usage::Amounts;
+use super::views::{CelSelector, Class, Demand, Request, Requested, Rule};
 use serde_json::Value;
 use skep_api::expressions::devices::{Compilation, DeviceCondition, DeviceValues};
 use skep_object::Quantity;
 use skep_object::device_claims::{ADMIN_ACCESS, DEVICES_MAX};
-use skep_object::json::{list, text};
 use skep_object::taint::{Toleration, find_untolerated};
-use skep_object::validation::resources::quantity;
+use skep_views::{FromTree, Text};
 use std::sync::Arc;
 
 /// The effects of the taints that a request has to tolerate.
@@ -50,10 +50,11 @@ pub struct ClaimRequest {
 impl ClaimRequest {
     /// Reads a claim. The error says what it waits for.
     pub fn read(claim: &Value, definitions: &Definitions<'_>) -> Result<Self, String> {
-        let name = text(claim, "/metadata/name");
+        let Requested { metadata, devices } = Requested::from_tree(claim);
+        let name = metadata.name;
         let mut requests: Vec<Arc<[Alternative]>> = Vec::new();
-        for request in list(claim, "/spec/devices/requests") {
-            requests.push(Arc::from(alternatives(name, request, definitions)?));
+        for request in devices.requests {
+            requests.push(Arc::from(alternatives(&name, request, definitions)?));
         }
         let fewest = |request: &Arc<[Alternative]>| {
             request.iter().map(|one| one.count.unwrap_or(1)).min().unwrap_or_default()
@@ -65,14 +66,11 @@ impl ClaimRequest {
             ));
         }
         Ok(ClaimRequest {
-            name: name.to_owned(),
-            uid: text(claim, "/metadata/uid").into(),
+            name,
+            uid: metadata.uid.into(),
             requests,
-            constraints: list(claim, "/spec/devices/constraints")
-                .iter()
-                .filter_map(Constraint::read)
-                .collect(),
-            config: list(claim, "/spec/devices/config").to_vec(),
+            constraints: devices.constraints.into_iter().filter_map(Constraint::read).collect(),
+            config: devices.config.into(),
         })
     }
 }
@@ -80,18 +78,18 @@ impl ClaimRequest {
 /// The alternatives of a request; one if it has no list of them.
 fn alternatives(
     claim: &str,
-    request: &Value,
+    request: Request,
     definitions: &Definitions<'_>,
 ) -> Result<Vec<Alternative>, String> {
-    let name = text(request, "/name");
-    if let Some(exactly) = request.get("exactly").filter(|exactly| exactly.is_object()) {
-        return Ok(vec![Alternative::read(claim, name.to_owned(), exactly, definitions)?]);
+    let name = request.name;
+    if let Some(exactly) = request.exactly {
+        return Ok(vec![Alternative::read(claim, name, exactly, definitions)?]);
     }
-    let read = |(preference, one): (i64, &Value)| {
-        let read = Alternative::read(claim, format!("{name}/{}", text(one, "/name")), one, definitions);
+    let read = |(preference, one): (i64, Demand)| {
+        let read = Alternative::read(claim, format!("{name}/{}", one.name), one, definitions);
         read.map(|one| Alternative { preference, ..one })
     };
-    let ranked = (1..=ALTERNATIVES_MAX).rev().zip(list(request, "/firstAvailable"));
+    let ranked = (1..=ALTERNATIVES_MAX).rev().zip(request.first_available);
     let all = ranked.map(read).collect::<Result<Vec<_>, _>>()?;
     if all.is_empty() { Err(format!("claim {claim}, request {name}: unknown request type")) } else { Ok(all) }
 }
@@ -104,15 +102,19 @@ struct Selector {
     position: String,
 }
 
-fn selectors(tree: &Value, owner: &str, definitions: &Definitions<'_>) -> Result<Vec<Selector>, String> {
-    let compile = |(number, selector): (usize, &Value)| {
+fn selectors(
+    all: &[CelSelector],
+    owner: &str,
+    definitions: &Definitions<'_>,
+) -> Result<Vec<Selector>, String> {
+    let compile = |(number, selector): (usize, &CelSelector)| {
         let position = format!("{owner}: selector #{number}");
-        match (definitions.compile)(text(selector, "/cel/expression")) {
+        match (definitions.compile)(&selector.expression) {
             Ok(condition) => Ok(Selector { condition, position }),
             Err(why) => Err(format!("{position}: CEL compile error: {why}")),
         }
     };
-    list(tree, "/selectors").iter().enumerate().map(compile).collect()
+    all.iter().enumerate().map(compile).collect()
 }
 
 /// One way to satisfy a request.
@@ -139,40 +141,32 @@ pub(super) struct Alternative {
 }
 
 impl Alternative {
-    fn read(claim: &str, name: String, row: &Value, definitions: &Definitions<'_>) -> Result<Self, String> {
-        let class_name = text(row, "/deviceClassName");
+    fn read(claim: &str, name: String, row: Demand, definitions: &Definitions<'_>) -> Result<Self, String> {
+        let class_name = &row.class;
         let class = (definitions.class)(class_name);
         let class = class.ok_or_else(|| {
             format!("claim {claim}, request {name}: device class {class_name} does not exist")
         })?;
-        let spec = class.get("spec").unwrap_or(&Value::Null);
-        let mut all = selectors(spec, &format!("class {class_name}"), definitions)?;
-        all.extend(selectors(row, &format!("claim {claim}, request {name}"), definitions)?);
-        let admin_access = row.get("adminAccess") == Some(&Value::Bool(true));
-        if admin_access && !definitions.admin_access {
+        let spec = Class::from_tree(&class).spec;
+        let mut all = selectors(&spec.selectors, &format!("class {class_name}"), definitions)?;
+        all.extend(selectors(&row.selectors, &format!("claim {claim}, request {name}"), definitions)?);
+        if row.admin_access && !definitions.admin_access {
             return Err(format!(
                 "claim {claim}, request {name}: admin access to devices requires the label {ADMIN_ACCESS}: \"true\" on the namespace"
             ));
         }
-        let count = row.get("count").and_then(Value::as_u64).unwrap_or(1);
-        let tolerations = list(row, "/tolerations");
-        let capacity = row.pointer("/capacity/requests").and_then(Value::as_object);
-        let amount = |(name, amount): (&String, &Value)| Some((name.clone(), quantity(Some(amount))?));
+        let count = usize::try_from(row.count.unwrap_or(1)).unwrap_or(usize::MAX);
         Ok(Alternative {
             name,
             preference: 0,
-            class: class_name.to_owned(),
-            class_config: list(spec, "/config").to_vec(),
-            count: (text(row, "/allocationMode") != "All")
-                .then(|| usize::try_from(count).unwrap_or(usize::MAX)),
-            admin_access,
-            declared_tolerations: tolerations.to_vec(),
-            tolerations: tolerations
-                .iter()
-                .filter_map(|one| serde_json::from_value(one.clone()).ok())
-                .collect(),
+            class: row.class,
+            class_config: spec.config.into(),
+            count: (row.mode != "All").then_some(count),
+            admin_access: row.admin_access,
+            tolerations: row.tolerations.iter().map(Toleration::from_tree).collect(),
+            declared_tolerations: row.tolerations.into(),
             selectors: all,
-            capacity: capacity.into_iter().flatten().filter_map(amount).collect(),
+            capacity: row.capacity.iter().map(|(name, amount)| (name.to_string(), *amount)).collect(),
         })
     }
 
@@ -215,7 +209,7 @@ impl Alternative {
 }
 
 /// Whether a list of references to requests contains an alternative or its request; an empty list contains all.
-pub(super) fn refers(requests: &[Value], alternative: &str) -> bool {
+pub(super) fn refers(requests: &[Text], alternative: &str) -> bool {
     let request = alternative.split('/').next().unwrap_or_default();
     requests.is_empty() || requests.iter().any(|one| one == alternative || one == request)
 }
@@ -223,19 +217,17 @@ pub(super) fn refers(requests: &[Value], alternative: &str) -> bool {
 /// An attribute in which the devices of a claim must agree, or differ.
 #[derive(Debug)]
 pub(super) struct Constraint {
-    requests: Vec<Value>,
+    requests: Box<[Text]>,
     /// Its qualified name.
     pub(super) attribute: String,
     is_distinct: bool,
 }
 
 impl Constraint {
-    fn read(row: &Value) -> Option<Self> {
-        let (same, distinct) = (text(row, "/matchAttribute"), text(row, "/distinctAttribute"));
+    fn read(Rule { requests, same, distinct }: Rule) -> Option<Self> {
         let is_distinct = same.is_empty();
         let attribute = if is_distinct { distinct } else { same };
-        let requests = list(row, "/requests").to_vec();
-        (!attribute.is_empty()).then(|| Constraint { requests, attribute: attribute.to_owned(), is_distinct })
+        (!attribute.is_empty()).then_some(Constraint { requests, attribute, is_distinct })
     }
 
     /// Whether all devices of an alternative must have the same value.

@@ -1,30 +1,26 @@
 //! Changes of a claim's status: a pod that is bound reserves its claims, and releases them if that fails.
 
 use super::allocation::Allocation;
-use super::inventory::{DeviceId, entries};
+use super::inventory::DeviceId;
 use super::usage::AllocatedDevice;
+use super::views::{Granted, GrantedDevice, Identity};
 use serde_json::{Value, json};
 use skep_object::Meta;
 use skep_object::device_claims::{allocation, is_reserved_for, users};
-use skep_object::json::{list, text};
-use skep_object::validation::resources::quantity;
+use skep_object::json::is_deleting;
+use skep_views::FromTree;
 
 /// What a claim keeps from others.
 pub fn allocated_devices(claim: &Value) -> Vec<AllocatedDevice> {
-    let results = list(claim, "/status/allocation/devices/results").iter();
-    let users = results.filter(|result| result.get("adminAccess") != Some(&Value::Bool(true)));
-    let device = |result: &Value| {
-        let id = DeviceId {
-            driver: text(result, "/driver").into(),
-            pool: text(result, "/pool").into(),
-            device: text(result, "/device").into(),
-        };
-        let consumed = entries(result, "consumedCapacity");
-        let amount = |(name, amount): (&String, &Value)| Some((name.clone(), quantity(Some(amount))?));
-        let is_share = !text(result, "/shareID").is_empty();
-        AllocatedDevice { id, share: is_share.then(|| consumed.filter_map(amount).collect()) }
+    let results = Granted::from_tree(claim).status.allocation.unwrap_or_default().results;
+    let device = |result: &GrantedDevice| {
+        let [driver, pool, device] =
+            [&result.driver, &result.pool, &result.device].map(|name| name.as_str().into());
+        let consumed = result.consumed.iter().map(|(name, amount)| (name.to_string(), *amount));
+        let is_share = result.share.as_ref().is_some_and(|id| !id.is_empty());
+        AllocatedDevice { id: DeviceId { driver, pool, device }, share: is_share.then(|| consumed.collect()) }
     };
-    users.map(device).collect()
+    results.iter().filter(|result| !result.admin_access).map(device).collect()
 }
 
 fn status(claim: &mut Value) -> Option<&mut serde_json::Map<String, Value>> {
@@ -37,13 +33,13 @@ fn status(claim: &mut Value) -> Option<&mut serde_json::Map<String, Value>> {
 
 /// Reserves a claim for a pod, and allocates these devices for it unless it has some already. Returns whether that changes the claim.
 pub fn reserve(claim: &mut Value, pod: &Meta, devices: Option<&Allocation>) -> Result<bool, String> {
-    let name = text(claim, "/metadata/name").to_owned();
+    let Identity { name, uid } = Granted::from_tree(claim).metadata;
     let failed = |why: &str| Err(format!("claim {name} {why} in the meantime"));
-    if !text(claim, "/metadata/deletionTimestamp").is_empty() {
+    if is_deleting(claim) {
         return failed("got deleted");
     }
     match (devices, allocation(claim).is_some()) {
-        (Some(devices), _) if *devices.uid != *text(claim, "/metadata/uid") => return failed("got replaced"),
+        (Some(devices), _) if *devices.uid != *uid => return failed("got replaced"),
         (Some(_), true) => return failed("got allocated elsewhere"),
         (None, false) => return failed("lost its devices"),
         (None, true) if is_reserved_for(claim, &pod.uid) => return Ok(false),

@@ -6,12 +6,80 @@ use crate::core::resources::{Resources, scored_requests};
 use serde_json::Value;
 use skep_object::LabelSelector;
 use skep_object::declared_features::needed_to_run;
-use skep_object::json::{list, text};
 use skep_object::scheduling::{HostPort, RequiredNodeAffinity, host_ports, pod_requests};
 use skep_object::selector::{NodeTerm, Requirement};
 use skep_object::taint::Toleration;
 use skep_views::node::image_id;
+use skep_views::{FromTree, Present, Text, views};
 use std::collections::BTreeSet;
+
+views! {
+    /// The fields of a pod's spec that `skep_object::scheduling` does not read.
+    struct Written {
+        affinity: Affinity = "affinity",
+        containers: Box<[Container]> = "containers",
+        init_containers: Box<[Container]> = "initContainers",
+        volumes: Box<[Volume]> = "volumes",
+        tolerations: Box<[Toleration]> = "tolerations",
+        spread: Box<[Constraint]> = "topologySpreadConstraints",
+        priority: i64 = "priority",
+        scheduler: String = "schedulerName",
+        gates: Box<[Present]> = "schedulingGates",
+        preemption_policy: Text = "preemptionPolicy",
+    }
+
+    struct Container {
+        image: Option<Text> = "image",
+    }
+
+    struct Volume {
+        image: Option<Text> = "image" / "reference",
+    }
+
+    struct Affinity {
+        nodes: NodeAffinity = "nodeAffinity",
+        attracting: PodAffinity = "podAffinity",
+        repelling: PodAffinity = "podAntiAffinity",
+    }
+
+    struct NodeAffinity {
+        required: Box<[Value]> = "requiredDuringSchedulingIgnoredDuringExecution" / "nodeSelectorTerms",
+        preferred: Box<[Preference]> = "preferredDuringSchedulingIgnoredDuringExecution",
+    }
+
+    struct Preference {
+        weight: Option<i64> = "weight",
+        term: Option<Value> = "preference",
+    }
+
+    struct PodAffinity {
+        required: Box<[Term]> = "requiredDuringSchedulingIgnoredDuringExecution",
+        preferred: Box<[WeightedTerm]> = "preferredDuringSchedulingIgnoredDuringExecution",
+    }
+
+    struct WeightedTerm {
+        weight: Option<i64> = "weight",
+        term: Option<Term> = "podAffinityTerm",
+    }
+
+    struct Term {
+        selector: Value = "labelSelector",
+        namespaces: Box<[String]> = "namespaces",
+        namespace_selector: Value = "namespaceSelector",
+        topology_key: String = "topologyKey",
+    }
+
+    struct Constraint {
+        selector: Value = "labelSelector",
+        label_keys: Box<[String]> = "matchLabelKeys",
+        max_skew: Option<i64> = "maxSkew",
+        topology_key: String = "topologyKey",
+        when_unsatisfiable: Text = "whenUnsatisfiable",
+        min_domains: Option<u64> = "minDomains",
+        affinity_policy: Text = "nodeAffinityPolicy",
+        taints_policy: Text = "nodeTaintsPolicy",
+    }
+}
 
 /// What a pod requires of its node. Equal pods share one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -118,47 +186,38 @@ impl PodTerm {
 impl Spec {
     /// Parses the spec of a pod in a namespace. Of `status`, only the resources of a resize count, and of `labels` those in `matchLabelKeys`.
     pub(super) fn parse(namespace: &str, labels: &Labels, spec: &Value, status: &Value) -> Self {
-        let affinity = spec.get("affinity").unwrap_or(&Value::Null);
-        let terms = |kind: &str| -> Vec<PodTerm> {
-            let pointer = format!("/{kind}/requiredDuringSchedulingIgnoredDuringExecution");
-            list(affinity, &pointer).iter().map(|t| pod_term(t, namespace)).collect()
-        };
-        let preferred = |kind: &str, sign: i64| -> Vec<(i64, PodTerm)> {
-            let pointer = format!("/{kind}/preferredDuringSchedulingIgnoredDuringExecution");
-            let rows = list(affinity, &pointer);
-            let read = |row: &Value| {
-                let term = pod_term(row.get("podAffinityTerm")?, namespace);
-                Some((sign * row.get("weight")?.as_i64()?, term))
-            };
-            rows.iter().filter_map(read).collect()
-        };
-        let mut preferred_affinity = preferred("podAffinity", 1);
-        preferred_affinity.extend(preferred("podAntiAffinity", -1));
-        let containers = list(spec, "/initContainers").iter().chain(list(spec, "/containers"));
+        let written = Written::from_tree(spec);
+        let Affinity { nodes, attracting, repelling } = &written.affinity;
+        let terms = |of: &PodAffinity| of.required.iter().map(|term| pod_term(term, namespace)).collect();
+        let signed = [(1, attracting), (-1, repelling)].into_iter().flat_map(|(sign, of)| {
+            let read =
+                move |one: &WeightedTerm| Some((sign * one.weight?, pod_term(one.term.as_ref()?, namespace)));
+            of.preferred.iter().filter_map(read)
+        });
+        let containers = written.init_containers.iter().chain(&written.containers);
+        let images =
+            containers.clone().map(|one| &one.image).chain(written.volumes.iter().map(|one| &one.image));
         let request = pod_requests(spec, status);
         Spec {
-            images: images(spec),
+            images: images.flatten().map(|name| image_id(name)).collect(),
             extended: container_requests(spec),
-            named_nodes: named_nodes(affinity),
+            named_nodes: named_nodes(&nodes.required),
             container_count: i64::try_from(containers.count()).unwrap_or(i64::MAX),
             scored: scored_requests(spec, status, &request),
             request: request.into_iter().collect(),
             host_ports: host_ports(spec),
             feature: needed_to_run(spec),
-            tolerations: parse(spec, "/tolerations"),
+            tolerations: written.tolerations.into(),
             node_affinity: RequiredNodeAffinity::from_spec(spec),
-            preferred_terms: preferred_node_terms(affinity),
-            spread: list(spec, "/topologySpreadConstraints")
-                .iter()
-                .filter_map(|c| spread(c, labels))
-                .collect(),
-            affinity: terms("podAffinity"),
-            anti_affinity: terms("podAntiAffinity"),
-            preferred_affinity,
-            priority: spec.get("priority").and_then(Value::as_i64).unwrap_or(0),
-            scheduler: text(spec, "/schedulerName").to_owned(),
-            gated: !list(spec, "/schedulingGates").is_empty(),
-            may_preempt: text(spec, "/preemptionPolicy") != "Never",
+            preferred_terms: nodes.preferred_terms(),
+            spread: written.spread.into_iter().filter_map(|one| spread(one, labels)).collect(),
+            affinity: terms(attracting),
+            anti_affinity: terms(repelling),
+            preferred_affinity: signed.collect(),
+            priority: written.priority,
+            scheduler: written.scheduler,
+            gated: !written.gates.is_empty(),
+            may_preempt: written.preemption_policy != "Never",
         }
     }
 
@@ -171,27 +230,20 @@ impl Spec {
 
 /// The preferred node affinity in a pod's `affinity`, with weights.
 pub(crate) fn preferred_node_terms(affinity: &Value) -> Vec<(i64, NodeTerm)> {
-    let read =
-        |row: &Value| Some((row.get("weight")?.as_i64()?, NodeTerm::from_structure(row.get("preference")?)));
-    list(affinity, "/nodeAffinity/preferredDuringSchedulingIgnoredDuringExecution")
-        .iter()
-        .filter_map(read)
-        .collect()
+    Affinity::from_tree(affinity).nodes.preferred_terms()
 }
 
-/// The images of a pod's containers and volumes.
-fn images(spec: &Value) -> Vec<ImageId> {
-    let containers = list(spec, "/initContainers").iter().chain(list(spec, "/containers"));
-    let volumes = list(spec, "/volumes").iter().map(|volume| volume.pointer("/image/reference"));
-    let names = containers.map(|container| container.get("image")).chain(volumes);
-    names.filter_map(|name| Some(image_id(name?.as_str()?))).collect()
+impl NodeAffinity {
+    fn preferred_terms(&self) -> Vec<(i64, NodeTerm)> {
+        let read = |one: &Preference| Some((one.weight?, NodeTerm::from_structure(one.term.as_ref()?)));
+        self.preferred.iter().filter_map(read).collect()
+    }
 }
 
 /// The nodes that required node affinity names; `None` if a term names none, so that any node may match. The set is empty if the names
 /// within each term contradict each other.
-fn named_nodes(affinity: &Value) -> Option<BTreeSet<String>> {
-    let terms = "/nodeAffinity/requiredDuringSchedulingIgnoredDuringExecution/nodeSelectorTerms";
-    let (terms, mut all) = (list(affinity, terms), BTreeSet::<String>::new());
+fn named_nodes(terms: &[Value]) -> Option<BTreeSet<String>> {
+    let mut all = BTreeSet::<String>::new();
     for term in terms {
         let named = |requirement: Requirement| match requirement {
             Requirement::In(_, names) => Some(names.into_iter().collect::<BTreeSet<String>>()),
@@ -203,50 +255,46 @@ fn named_nodes(affinity: &Value) -> Option<BTreeSet<String>> {
     (!terms.is_empty()).then_some(all)
 }
 
-fn parse<T: serde::de::DeserializeOwned + Default>(tree: &Value, pointer: &str) -> T {
-    tree.pointer(pointer).and_then(|v| serde_json::from_value(v.clone()).ok()).unwrap_or_default()
-}
-
 /// The selector of a constraint or term.
-fn selector(row: &Value) -> LabelSelector {
+fn selector(written: &Value) -> LabelSelector {
     // Unlike an empty selector, a missing one matches no pods.
     let nothing = || LabelSelector(vec![Requirement::In(String::new(), Vec::new())]);
-    LabelSelector::from_structure(row.get("labelSelector")).unwrap_or_else(nothing)
+    LabelSelector::from_structure(Some(written)).unwrap_or_else(nothing)
 }
 
 /// The pod's own values of the labels in `matchLabelKeys` are added to the selector.
-fn spread(row: &Value, labels: &Labels) -> Option<Spread> {
-    let mut selector = selector(row);
-    for key in list(row, "/matchLabelKeys").iter().filter_map(Value::as_str) {
-        if let Some(value) = labels.get(key) {
-            selector.0.push(Requirement::In(key.to_owned(), vec![value.to_string()]));
+fn spread(row: Constraint, labels: &Labels) -> Option<Spread> {
+    let mut selector = selector(&row.selector);
+    for key in row.label_keys {
+        if let Some(value) = labels.get(&*key) {
+            selector.0.push(Requirement::In(key, vec![value.to_string()]));
         }
     }
     Some(Spread {
-        max_skew: row.get("maxSkew")?.as_i64()?,
-        topology_key: text(row, "/topologyKey").to_owned(),
-        hard: text(row, "/whenUnsatisfiable") != "ScheduleAnyway",
+        max_skew: row.max_skew?,
+        topology_key: row.topology_key,
+        hard: row.when_unsatisfiable != "ScheduleAnyway",
         selector,
-        min_domains: row.get("minDomains").and_then(Value::as_u64).and_then(|n| usize::try_from(n).ok()),
-        honor_affinity: text(row, "/nodeAffinityPolicy") != "Ignore",
-        honor_taints: text(row, "/nodeTaintsPolicy") == "Honor",
+        min_domains: row.min_domains.and_then(|n| usize::try_from(n).ok()),
+        honor_affinity: row.affinity_policy != "Ignore",
+        honor_taints: row.taints_policy == "Honor",
     })
 }
 
 /// The API server has merged `matchLabelKeys` into the selector when the pod was created, so later labels do not count.
-fn pod_term(row: &Value, namespace: &str) -> PodTerm {
-    let named: Vec<String> = parse(row, "/namespaces");
+fn pod_term(row: &Term, namespace: &str) -> PodTerm {
+    let named = row.namespaces.to_vec();
     // An empty namespace selector matches all namespaces.
-    let by_labels = row.get("namespaceSelector").and_then(|s| LabelSelector::from_structure(Some(s)));
+    let by_labels = LabelSelector::from_structure(Some(&row.namespace_selector));
     let namespaces = match &by_labels {
         Some(selector) if selector.is_everything() => None,
         None if named.is_empty() => Some(vec![namespace.to_owned()]),
         _ => Some(named),
     };
     PodTerm {
-        selector: selector(row),
+        selector: selector(&row.selector),
         namespaces,
         by_labels,
-        topology_key: text(row, "/topologyKey").to_owned(),
+        topology_key: row.topology_key.clone(),
     }
 }
