@@ -1,6 +1,6 @@
 //! Validates changes of the pod CIDRs that are added to the cluster, which every node applies at once.
 
-use crate::address_pools;
+use crate::address_pools::{self, ServiceCidr};
 use crate::flags::Serve;
 use serde_json::Value;
 use skep_base::cidr::{self, IpNet};
@@ -10,6 +10,7 @@ use skep_object::{GroupResource, Object, Status};
 use skep_pools::Range;
 use skep_registry::cache::Caches;
 use skep_registry::hooks::{TxnExtras, TxnHook, WriteRequest};
+use skep_views::{Node, View};
 use std::sync::Arc;
 
 /// Unspecified, loopback, link-local, multicast and IPv4-mapped addresses.
@@ -41,13 +42,13 @@ struct NodeAddresses {
 }
 
 impl NodeAddresses {
-    fn of(node: &Value) -> Self {
-        let listed = |pointer| node.pointer(pointer).and_then(Value::as_array).into_iter().flatten();
-        let own = listed("/status/addresses").filter_map(|one| one["address"].as_str()?.parse().ok());
+    fn of(node: &Object) -> Self {
+        let Node { spec, status, .. } = Node::decode(node);
+        let own = status.addresses.iter().filter_map(|one| one.address.parse().ok());
         NodeAddresses {
-            name: node["metadata"]["name"].as_str().unwrap_or_default().to_owned(),
+            name: node.meta().name.to_string(),
             own: own.map(|address: std::net::IpAddr| address.into()).collect(),
-            pods: listed("/spec/podCIDRs").filter_map(|cidr| cidr::parse(cidr.as_str()?)).collect(),
+            pods: spec.pod_cidrs.iter().filter_map(|one| cidr::parse(one)).collect(),
         }
     }
 }
@@ -140,13 +141,11 @@ impl TxnHook for AddedCidrs {
         let (old, new) = (added(&old), new.as_deref().map_or("", added));
         if old != new {
             let nodes = self.caches.peek_all(&GroupResource::new("", "nodes"), None);
-            let nodes: Vec<_> = nodes.iter().map(|node| NodeAddresses::of(&node.value())).collect();
+            let nodes: Vec<_> = nodes.iter().map(|node| NodeAddresses::of(node)).collect();
             let mut cluster = self.cluster.clone();
             for range in self.caches.peek_all(&GroupResource::new("networking.k8s.io", "servicecidrs"), None)
             {
-                let range = range.value();
-                let cidrs = range["spec"]["cidrs"].as_array().into_iter().flatten().filter_map(Value::as_str);
-                cluster.services.extend(cidrs.flat_map(|cidr| [",", cidr]));
+                cluster.services.extend(ServiceCidr::decode(&range).cidrs().flat_map(|cidr| [",", cidr]));
             }
             let [before, after] =
                 [old, new].map(|list| parsed(list).into_iter().map(Range::from).collect::<Vec<_>>());
@@ -175,7 +174,7 @@ mod tests {
             "status": {"addresses": [{"address": "n1"}, {"address": "192.0.2.7"}, {"address": "2001:db8::7"}]},
         });
         let cluster = Cluster { pods: pods.into(), services: "10.96.0.0/16".into(), masks: (24, 64) };
-        cluster.check(old, new, &[NodeAddresses::of(&node)])
+        cluster.check(old, new, &[NodeAddresses::of(&Object::from_value(node, 1, &[]).unwrap())])
     }
 
     const BOTH: &str = "10.244.0.0/16, fd00::/56";

@@ -5,14 +5,26 @@ use serde_json::Value;
 use skep_base::cidr;
 use skep_client::pod_cidrs::{CONFIG_MAP, NAMESPACE, added, items};
 use skep_macros::dyn_async;
-use skep_object::json::texts;
 use skep_object::{GroupResource, Object, Status};
 use skep_pools::{Pool, Range};
 use skep_registry::cache::Caches;
 use skep_registry::hooks::{TxnExtras, TxnHook, WriteRequest};
-use skep_views::View;
+use skep_views::{FromTree, Text, View, views};
 use std::net::IpAddr;
 use std::sync::Arc;
+
+views! {
+    /// A ServiceCIDR.
+    pub(crate) struct ServiceCidr: View {
+        cidrs: Box<[Text]> = "spec" / "cidrs",
+    }
+}
+
+impl ServiceCidr {
+    pub(crate) fn cidrs(&self) -> impl Iterator<Item = &str> {
+        self.cidrs.iter().map(Text::as_str)
+    }
+}
 
 /// Addresses, and who uses them.
 type Used = (Range, String);
@@ -70,7 +82,7 @@ impl Overlaps {
     fn used(&self, pool: &str) -> Vec<Used> {
         let mut used = [self.fixed.clone(), of_pools(&self.caches, pool)].concat();
         for range in self.caches.peek_all(&GroupResource::new("networking.k8s.io", "servicecidrs"), None) {
-            used.extend(cidrs(texts(&range.value(), "/spec/cidrs"), "Service"));
+            used.extend(cidrs(ServiceCidr::decode(&range).cidrs(), "Service"));
         }
         let maps = self.caches.peek_all(&GroupResource::new("", "configmaps"), Some(NAMESPACE));
         if let Some(settings) = maps.iter().find(|map| &*map.meta().name == CONFIG_MAP) {
@@ -100,7 +112,7 @@ impl TxnHook for Overlaps {
         let ranges = |object: &Value| match is_pool {
             true => Pool::parse(object).map(|pool| pool.ranges).unwrap_or_default(),
             false => {
-                texts(object, "/spec/cidrs").into_iter().filter_map(cidr::parse).map(Range::from).collect()
+                ServiceCidr::from_tree(object).cidrs().filter_map(cidr::parse).map(Range::from).collect()
             }
         };
         let new = new.as_deref().map(ranges).unwrap_or_default();

@@ -1,25 +1,61 @@
 //! What a rehearsal finds in the objects of a restored server; pure.
 
 use anyhow::{Result, ensure};
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::Value;
 use skep_api::{FieldValidation, ResourceTable};
 use skep_object::Object;
-use skep_object::json::{list, text, texts};
 use skep_object::well_known::HOSTNAME;
 use skep_registry::cache::{REGISTRY, prefix_of};
 use skep_store::KeyValue;
+use skep_views::pod::FieldRequirement;
+use skep_views::storage::{ClaimReference, CsiSource};
+use skep_views::{FromTree, Text, views};
 use std::collections::{HashMap, HashSet};
 use std::fmt;
 
 const DEFINITIONS: &[u8] = b"/registry/apiextensions.k8s.io/customresourcedefinitions/";
+
+views! {
+    /// A PersistentVolume.
+    struct StoredVolume {
+        name: String = "metadata" / "name",
+        spec: VolumeSpec = "spec",
+    }
+
+    struct VolumeSpec {
+        claim: Option<ClaimReference> = "claimRef",
+        terms: Box<[Term]> = "nodeAffinity" / "required" / "nodeSelectorTerms",
+        local: Option<String> = "local" / "path",
+        host_path: Option<String> = "hostPath" / "path",
+        csi: Option<CsiSource> = "csi",
+        nfs: Option<Nfs> = "nfs",
+    }
+
+    struct Term {
+        expressions: Box<[FieldRequirement]> = "matchExpressions",
+    }
+
+    struct Nfs {
+        server: Text = "server",
+        path: Text = "path",
+    }
+}
+
+/// Where the data of a PersistentVolume is.
+#[derive(Debug, Serialize)]
+pub(super) struct Volume {
+    name: String,
+    claim: Option<String>,
+    place: String,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Findings {
     /// Number of objects that were read without a problem.
     pub(super) read: usize,
     pub(super) problems: Vec<String>,
-    /// Name, claim and place of each PersistentVolume.
-    pub(super) volumes: Vec<Value>,
+    pub(super) volumes: Vec<Volume>,
 }
 
 impl Findings {
@@ -66,26 +102,19 @@ impl Findings {
     }
 }
 
-fn volume(volume: &Value) -> Value {
-    let spec = &volume["spec"];
-    let terms = list(spec, "/nodeAffinity/required/nodeSelectorTerms").iter();
-    let expressions = terms.flat_map(|term| list(term, "matchExpressions"));
-    let named = expressions.filter(|one| one["key"] == HOSTNAME && one["operator"] == "In");
-    let nodes: Vec<&str> = named.flat_map(|one| texts(one, "values")).collect();
-    let place = match spec["local"]["path"].as_str().or(spec["hostPath"]["path"].as_str()) {
-        Some(path) if nodes.is_empty() => path.to_owned(),
-        Some(path) => format!("{}:{path}", nodes.join(",")),
-        None if spec["csi"].is_object() => {
-            format!("{} {}", text(spec, "/csi/driver"), text(spec, "/csi/volumeHandle"))
-        }
-        None if spec["nfs"].is_object() => {
-            format!("NFS {}:{}", text(spec, "/nfs/server"), text(spec, "/nfs/path"))
-        }
-        None => "other storage: see `kubectl describe pv`".to_owned(),
+fn volume(volume: &Value) -> Volume {
+    let StoredVolume { name, spec } = StoredVolume::from_tree(volume);
+    let expressions = spec.terms.iter().flat_map(|term| &term.expressions);
+    let named = expressions.filter(|one| one.key == HOSTNAME && one.operator == "In");
+    let nodes: Vec<&str> = named.flat_map(|one| &one.values).map(Text::as_str).collect();
+    let place = match (spec.local.or(spec.host_path), spec.csi, spec.nfs) {
+        (Some(path), ..) if nodes.is_empty() => path,
+        (Some(path), ..) => format!("{}:{path}", nodes.join(",")),
+        (_, Some(csi), _) => format!("{} {}", csi.driver.unwrap_or_default(), csi.volume_handle),
+        (.., Some(nfs)) => format!("NFS {}:{}", nfs.server, nfs.path),
+        _ => "other storage: see `kubectl describe pv`".to_owned(),
     };
-    let claim =
-        spec.get("claimRef").map(|claim| format!("{}/{}", text(claim, "namespace"), text(claim, "name")));
-    json!({"name": volume["metadata"]["name"], "claim": claim, "place": place})
+    Volume { name, claim: spec.claim.map(|claim| format!("{}/{}", claim.namespace, claim.name)), place }
 }
 
 impl fmt::Display for Findings {
@@ -95,8 +124,8 @@ impl fmt::Display for Findings {
             writeln!(out, "\nThe data of these volumes is not in the snapshot. Back it up separately:")?;
         }
         for volume in &self.volumes {
-            let name = volume["claim"].as_str().unwrap_or(text(volume, "name"));
-            writeln!(out, "  {}\n    {}", printable(name), printable(text(volume, "place")))?;
+            let name = volume.claim.as_ref().unwrap_or(&volume.name);
+            writeln!(out, "  {}\n    {}", printable(name), printable(&volume.place))?;
         }
         if self.problems.is_empty() {
             return writeln!(out, "\nThe snapshot can be restored: all {} objects were read.", self.read);

@@ -2,17 +2,18 @@
 
 use super::{Change, Cluster, name_of};
 use serde_json::Value;
-use skep_object::json::text;
+use skep_views::{FromTree, Header};
 
 pub(super) fn changes(cluster: &Cluster<'_>) -> Vec<Change> {
     let texts = cluster.0.iter().filter_map(|kv| str::from_utf8(&kv.value).ok());
     let objects =
         texts.filter(|json| json.contains("skep.dev/")).filter_map(|json| serde_json::from_str(json).ok());
     let subject = |object: Value| {
-        let (group, kind) =
-            (text(&object, "apiVersion").split_once('/').unwrap_or_default().0, text(&object, "kind"));
-        let has_mistake = !kind.is_empty() && !skep_admission::mistaken_keys(group, kind, &object).is_empty();
-        has_mistake.then(|| format!("{kind} {}", name_of(&object)))
+        let Header { api_version, kind, metadata } = Header::from_tree(&object);
+        let group = api_version.split_once('/').unwrap_or_default().0;
+        let has_mistake =
+            !kind.is_empty() && !skep_admission::mistaken_keys(group, &kind, &object).is_empty();
+        has_mistake.then(|| format!("{kind} {}", name_of(&metadata)))
     };
     vec![Change::new(
         "Annotations and labels of Skep that have no effect are refused in new objects. Stored objects can still be updated.",

@@ -10,9 +10,9 @@ mod pods;
 use serde_json::Value;
 use skep_base::text::wrap;
 use skep_client::release;
-use skep_object::json::text;
 use skep_registry::cache::REGISTRY;
 use skep_store::KeyValue;
+use skep_views::{FromTree, Header, ObjectMeta};
 use std::fmt;
 
 /// Finds the changes of one default. A change without subjects is left out.
@@ -40,11 +40,27 @@ impl Cluster<'_> {
         let stored = self.0.iter().filter(move |kv| kv.key.starts_with(prefix.as_bytes()));
         stored.filter_map(|kv| serde_json::from_slice(&kv.value).ok())
     }
+
+    /// The same objects, each as its metadata and its view.
+    fn views<V: FromTree>(&self, resource: &str) -> impl Iterator<Item = (ObjectMeta, V)> {
+        self.objects(resource).map(|tree| (Header::from_tree(&tree).metadata, V::from_tree(&tree)))
+    }
+
+    /// The names of the objects of a resource that are affected.
+    fn names<V: FromTree>(
+        &self,
+        resource: &str,
+        is_affected: impl Fn(&ObjectMeta, V) -> bool,
+    ) -> Vec<String> {
+        self.views(resource)
+            .filter_map(|(meta, view)| is_affected(&meta, view).then(|| name_of(&meta)))
+            .collect()
+    }
 }
 
 /// `NAMESPACE/NAME` or `NAME` of an object.
-fn name_of(object: &Value) -> String {
-    skep_registry::cache::local_key(text(object, "/metadata/namespace"), text(object, "/metadata/name"))
+fn name_of(meta: &ObjectMeta) -> String {
+    skep_registry::cache::local_key(&meta.namespace, &meta.name)
 }
 
 /// Something that works differently after the upgrade.
@@ -101,7 +117,7 @@ pub(super) fn report(changes: &[Change]) -> String {
 #[cfg(test)]
 fn stored(objects: &[(&str, Value)]) -> Vec<KeyValue> {
     let stored = objects.iter().map(|(resource, object)| KeyValue {
-        key: format!("{REGISTRY}{resource}/{}", name_of(object)).into(),
+        key: format!("{REGISTRY}{resource}/{}", name_of(&Header::from_tree(object).metadata)).into(),
         value: object.to_string().into(),
         create_revision: 1,
         mod_revision: 1,

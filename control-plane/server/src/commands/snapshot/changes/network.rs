@@ -1,29 +1,35 @@
 //! Pure: what changes for the pod network and for network policies.
 
-use super::{Change, Cluster, name_of};
-use serde_json::Value;
-use skep_object::json::text;
+use super::{Change, Cluster};
+use skep_views::{Present, Service, views};
 use std::collections::BTreeSet;
 
 /// The annotation of pods, and the label of the namespaces in which it counts.
 const ANY_SOURCE: &str = "skep.dev/allow-any-source";
 
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
+views! {
+    /// A ClusterNetworkPolicy.
+    struct Policy {
+        egress: Box<[Rule]> = "spec" / "egress",
+    }
+
+    struct Rule {
+        to: Box<[Peer]> = "to",
+    }
+
+    struct Peer {
+        nodes: Option<Present> = "nodes",
+    }
 }
 
 pub(super) fn changes(cluster: &Cluster<'_>) -> Vec<Change> {
-    let names = |resource: &str, is_affected: &dyn Fn(&Value) -> bool| -> Vec<String> {
-        cluster.objects(resource).filter(is_affected).map(|object| name_of(&object)).collect()
-    };
     let labelled =
-        names("core/namespaces", &|namespace| namespace["metadata"]["labels"][ANY_SOURCE] == "true");
+        cluster.names("core/namespaces", |meta, Present| meta.labels.get(ANY_SOURCE) == Some("true"));
     let labelled = BTreeSet::from_iter(labelled);
-    let routers = names("core/pods", &|pod| {
-        pod["metadata"]["annotations"][ANY_SOURCE] == "true"
-            && !labelled.contains(text(pod, "/metadata/namespace"))
+    let routers = cluster.names("core/pods", |meta, Present| {
+        meta.annotations.get(ANY_SOURCE) == Some("true") && !labelled.contains(&*meta.namespace)
     });
-    let nodes = names("core/nodes", &|_| true);
+    let nodes = cluster.names("core/nodes", |_, Present| true);
     vec![
         Change::new(
             "Pods may send from other addresses only in labelled namespaces, unless allow-any-source is set.",
@@ -33,15 +39,13 @@ pub(super) fn changes(cluster: &Cluster<'_>) -> Vec<Change> {
         Change::new(
             "Services keep their externalIPs, but get new ones only from external-ip-ranges.",
             "To create these Services again, add their addresses to that setting.",
-            names("core/services", &|service| items(&service["spec"]["externalIPs"]).next().is_some()),
+            cluster.names("core/services", |_, service: Service| !service.spec.external_ips.is_empty()),
         ),
         Change::new(
             "In ClusterNetworkPolicies, `nodes` matches the selected nodes. It matched nothing in rules that accept, and everything in others.",
             "Check that these policies say what you want.",
-            names("policy.networking.k8s.io/clusternetworkpolicies", &|policy| {
-                items(&policy["spec"]["egress"])
-                    .flat_map(|rule| items(&rule["to"]))
-                    .any(|peer| !peer["nodes"].is_null())
+            cluster.names("policy.networking.k8s.io/clusternetworkpolicies", |_, policy: Policy| {
+                policy.egress.iter().flat_map(|rule| &rule.to).any(|peer| peer.nodes.is_some())
             }),
         ),
         Change::new(
@@ -55,7 +59,7 @@ pub(super) fn changes(cluster: &Cluster<'_>) -> Vec<Change> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     #[test]
     fn only_objects_that_rely_on_former_defaults_are_named() {

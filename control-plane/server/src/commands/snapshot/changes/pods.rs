@@ -1,27 +1,55 @@
 //! Pure: what changes for containers. They stay out of the swap space, and do not start without their devices and labels.
 
 use super::{Change, Cluster, name_of};
-use serde_json::Value;
-use skep_object::json::{list, text};
+use skep_views::{Present, Text, TextMap, views};
 use std::collections::HashSet;
+
+views! {
+    struct Node {
+        info: NodeInfo = "status" / "nodeInfo",
+    }
+
+    struct NodeInfo {
+        swap: Option<Present> = "swap",
+        runtime: Text = "containerRuntimeVersion",
+    }
+
+    struct Pod {
+        spec: PodSpec = "spec",
+    }
+
+    struct PodSpec {
+        node_name: String = "nodeName",
+        init_containers: Box<[Container]> = "initContainers",
+        containers: Box<[Container]> = "containers",
+        selinux: Option<Present> = "securityContext" / "seLinuxOptions",
+    }
+
+    struct Container {
+        resources: Resources = "resources",
+        selinux: Option<Present> = "securityContext" / "seLinuxOptions",
+    }
+
+    struct Resources {
+        claims: Box<[Present]> = "claims",
+        limits: TextMap = "limits",
+    }
+}
 
 pub(super) fn changes(cluster: &Cluster<'_>) -> Vec<Change> {
     let (mut swapping, mut without_cdi) = (Vec::new(), HashSet::new());
-    for node in cluster.objects("core/nodes") {
-        let info = &node["status"]["nodeInfo"];
-        swapping.extend(info["swap"].is_object().then(|| name_of(&node)));
-        let is_old = text(info, "containerRuntimeVersion").starts_with("containerd://1.6.");
-        without_cdi.extend(is_old.then(|| name_of(&node)));
+    for (meta, Node { info }) in cluster.views("core/nodes") {
+        swapping.extend(info.swap.map(|_| name_of(&meta)));
+        without_cdi.extend(info.runtime.starts_with("containerd://1.6.").then(|| name_of(&meta)));
     }
     let (mut with_devices, mut labelled) = (Vec::new(), Vec::new());
-    for pod in cluster.objects("core/pods") {
-        let spec = &pod["spec"];
-        let containers = || ["initContainers", "containers"].into_iter().flat_map(|name| list(spec, name));
-        if without_cdi.contains(text(spec, "nodeName")) && containers().any(has_devices) {
-            with_devices.push(name_of(&pod));
+    for (meta, Pod { spec }) in cluster.views("core/pods") {
+        let containers = || spec.init_containers.iter().chain(&spec.containers);
+        if without_cdi.contains(&spec.node_name) && containers().any(has_devices) {
+            with_devices.push(name_of(&meta));
         }
-        if containers().chain([spec]).any(|part| part["securityContext"]["seLinuxOptions"].is_object()) {
-            labelled.push(name_of(&pod));
+        if spec.selinux.is_some() || containers().any(|container| container.selinux.is_some()) {
+            labelled.push(name_of(&meta));
         }
     }
     vec![
@@ -44,10 +72,8 @@ pub(super) fn changes(cluster: &Cluster<'_>) -> Vec<Change> {
 }
 
 /// Whether a container has a claim or an extended resource.
-fn has_devices(container: &Value) -> bool {
-    let limits = container["resources"]["limits"].as_object();
-    !list(container, "/resources/claims").is_empty()
-        || limits.is_some_and(|limits| limits.keys().any(|name| name.contains('/')))
+fn has_devices(Container { resources, .. }: &Container) -> bool {
+    !resources.claims.is_empty() || resources.limits.iter().any(|(name, _)| name.contains('/'))
 }
 
 #[cfg(test)]

@@ -1,16 +1,17 @@
 //! Creates objects of a snapshot in the running cluster, through its API. The work can be repeated after a failure or an interruption.
 
 use super::item::{Item, NAMESPACES, VOLUMES, collection_path, version_path};
-use super::plan::{self, AWAITS_OWNERS, Plan, Step};
+use super::plan::{self, AWAITS_OWNERS, Claim, Plan, Step, Volume};
 use crate::commands::progress::Progress;
 use anyhow::{Result, anyhow, bail};
 use http::Method;
 use serde_json::{Value, json};
 use skep_client::HttpClient;
 use skep_client::net::quote;
-use skep_object::json::{annotation, is_deleting, list, text};
+use skep_object::json::{annotation, is_deleting, list};
 use skep_object::{Status, local_volumes};
 use skep_settings::snapshot::BringBack;
+use skep_views::{FromTree, Header, Reference, Text, VolumePhase, views};
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
@@ -19,6 +20,23 @@ const PAUSE: Duration = Duration::from_millis(100);
 const PATIENCE: Duration = Duration::from_secs(120);
 /// Attempts at an object that others change at the same time.
 const ATTEMPTS: usize = 5;
+
+views! {
+    struct Volumes {
+        items: Box<[Volume]> = "items",
+    }
+
+    /// The resources of a version of the API.
+    struct Resources {
+        resources: Box<[Resource]> = "resources",
+    }
+
+    struct Resource {
+        name: Text = "name",
+        kind: Text = "kind",
+        namespaced: bool = "namespaced",
+    }
+}
 
 /// What has become of an object.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -98,7 +116,8 @@ impl<'a> Work<'a> {
         }
         for (claim, _) in done.iter().filter(|(item, _)| plan::had_volume(item)) {
             let is_waiting = |claim: &Value| {
-                claim["spec"]["volumeName"].is_string() && claim["status"]["phase"] != "Bound"
+                let Claim { volume_name, phase } = Claim::from_tree(claim);
+                volume_name.is_some() && phase != VolumePhase::Bound
             };
             if work.wait_while(claim, "its volume", start, is_waiting).await? {
                 work.problems
@@ -218,7 +237,7 @@ impl<'a> Work<'a> {
         {
             return Ok(Outcome::Needless);
         }
-        if item.kind() == VOLUMES && !plan::keeps_data(&item.object) {
+        if item.kind() == VOLUMES && !plan::keeps_data(&item.view()) {
             bail!("its data was deleted with it");
         }
         if has_volume {
@@ -253,8 +272,11 @@ impl<'a> Work<'a> {
         if is_deleting(live) {
             bail!("it is still being deleted");
         }
-        let volume = item.text("/spec/volumeName");
-        if has_volume && live["spec"]["volumeName"] != volume && !self.flags.empty_volumes {
+        let volume = plan::volume_name(item);
+        if has_volume
+            && Claim::from_tree(live).volume_name.as_ref() != Some(&volume)
+            && !self.flags.empty_volumes
+        {
             bail!(
                 "a new claim has its name, without the volume {volume}: delete that claim and its workload, or keep it with --empty-volumes"
             );
@@ -278,7 +300,7 @@ impl<'a> Work<'a> {
 
     /// Creates a claim that can be bound only to its former volume.
     async fn claim(&mut self, item: &Item, mut body: Value) -> Result<()> {
-        let name = item.text("/spec/volumeName");
+        let name = &*plan::volume_name(item);
         let path = format!("/api/v1/persistentvolumes/{}", quote(name));
         let volume = self.get(&path).await?;
         match plan::reservation(
@@ -292,7 +314,7 @@ impl<'a> Work<'a> {
                 self.write(Method::POST, &item.collection(), &body).await?;
                 self.notes.push(format!("{item} has its former volume {name}."));
                 let all = self.get("/api/v1/persistentvolumes").await?.unwrap_or_default();
-                self.notes.extend(plan::later_volumes(item, list(&all, "items")).map(|(other, end)| {
+                self.notes.extend(plan::later_volumes(item, &Volumes::from_tree(&all).items).map(|(other, end)| {
                     format!("A later claim of that name has left NEWER data in the volume {other}, which is kept until {end}.")
                 }));
                 if let Some(node) = volume.as_ref().and_then(|volume| annotation(volume, local_volumes::NODE))
@@ -313,21 +335,16 @@ impl<'a> Work<'a> {
         Ok(())
     }
 
-    /// The reference to the object that has the name of an owner now.
-    async fn owner(&self, item: &Item, former: &Value) -> Result<Option<Value>> {
-        let version = text(former, "apiVersion");
-        let resources = self.get(&version_path(version)).await?.unwrap_or_default();
-        let is_its =
-            |resource: &&Value| resource["kind"] == former["kind"] && !text(resource, "name").contains('/');
-        let Some(resource) = list(&resources, "resources").iter().find(is_its) else { return Ok(None) };
-        let namespace = if resource["namespaced"] == true { item.namespace() } else { "" };
-        let collection = collection_path(version, namespace, text(resource, "name"));
-        let live = self.get(&format!("{collection}/{}", quote(text(former, "name")))).await?;
-        Ok(live.filter(|live| !is_deleting(live)).map(|live| {
-            let mut reference = former.clone();
-            reference["uid"] = live["metadata"]["uid"].clone();
-            reference
-        }))
+    /// The UID of the object that has the name of an owner now.
+    async fn owner(&self, item: &Item, former: &Reference) -> Result<Option<Text>> {
+        let resources = self.get(&version_path(&former.api_version)).await?.unwrap_or_default();
+        let Resources { resources } = Resources::from_tree(&resources);
+        let is_its = |resource: &&Resource| resource.kind == former.kind && !resource.name.contains('/');
+        let Some(resource) = resources.iter().find(is_its) else { return Ok(None) };
+        let namespace = if resource.namespaced { item.namespace() } else { "" };
+        let collection = collection_path(&former.api_version, namespace, &resource.name);
+        let live = self.get(&format!("{collection}/{}", quote(&former.name))).await?;
+        Ok(live.filter(|live| !is_deleting(live)).map(|live| Header::from_tree(&live).metadata.uid))
     }
 
     /// Gives an object that awaits its owners those that exist. Unless the work `is_complete`, it goes on waiting for missing ones.
@@ -338,18 +355,21 @@ impl<'a> Work<'a> {
             return Ok(false);
         };
         let mut owners = Vec::new();
-        for former in item.owners() {
-            match self.owner(item, former).await? {
-                Some(owner) => owners.push(owner),
+        // The references are written back with all their fields.
+        for mut reference in list(&item.object, "/metadata/ownerReferences").iter().cloned() {
+            let former = Reference::from_tree(&reference);
+            match self.owner(item, &former).await? {
+                Some(uid) => {
+                    reference["uid"] = json!(uid);
+                    owners.push(reference);
+                }
                 None if !is_complete => return Ok(false),
-                None => self.notes.push(format!(
-                    "{item} is without its owner, the {} {}.",
-                    text(former, "kind"),
-                    text(former, "name")
-                )),
+                None => self
+                    .notes
+                    .push(format!("{item} is without its owner, the {} {}.", former.kind, former.name)),
             }
         }
-        let metadata = json!({"uid": live["metadata"]["uid"], "ownerReferences": owners, "annotations": {AWAITS_OWNERS: null}});
+        let metadata = json!({"uid": Header::from_tree(&live).metadata.uid, "ownerReferences": owners, "annotations": {AWAITS_OWNERS: null}});
         match self.write(Method::PATCH, &item.path(), &json!({"metadata": metadata})).await {
             // Its controller has adopted and deleted it.
             Err(status) if status.is_not_found() => Ok(true),

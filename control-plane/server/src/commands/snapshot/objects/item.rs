@@ -5,9 +5,10 @@ use serde_json::Value;
 use skep_client::Collection;
 use skep_client::net::quote;
 use skep_object::GroupVersion;
-use skep_object::json::{is_deleting, list, text, texts};
+use skep_object::json::is_deleting;
 use skep_registry::cache::REGISTRY;
 use skep_store::KeyValue;
+use skep_views::{FromTree, Header, Reference, Text, views};
 use std::fmt;
 
 /// A kind as the store names it: its group, `core` for none, and its plural.
@@ -18,10 +19,32 @@ pub(super) const CLAIMS: Kind<'_> = ("core", "persistentvolumeclaims");
 pub(super) const VOLUMES: Kind<'_> = ("core", "persistentvolumes");
 pub(super) const DEFINITIONS: Kind<'_> = ("apiextensions.k8s.io", "customresourcedefinitions");
 
+views! {
+    /// A CustomResourceDefinition.
+    struct Definition {
+        spec: DefinitionSpec = "spec",
+    }
+
+    struct DefinitionSpec {
+        group: Text = "group",
+        names: Names = "names",
+    }
+
+    struct Names {
+        plural: Text = "plural",
+        singular: Text = "singular",
+        kind: Text = "kind",
+        short: Box<[Text]> = "shortNames",
+    }
+}
+
 #[derive(Clone, Debug)]
 pub(super) struct Item {
-    pub(super) group: String,
-    pub(super) plural: String,
+    group: String,
+    plural: String,
+    pub(super) header: Header,
+    /// The kind that it defines, if it is a definition.
+    defined: Option<Box<DefinitionSpec>>,
     pub(super) object: Value,
 }
 
@@ -44,6 +67,17 @@ pub(super) fn collection_path(api_version: &str, namespace: &str, plural: &str) 
 }
 
 impl Item {
+    pub(super) fn new(kind: Kind<'_>, object: Value) -> Item {
+        let defined = (kind == DEFINITIONS).then(|| Box::new(Definition::from_tree(&object).spec));
+        Item {
+            group: kind.0.to_owned(),
+            plural: kind.1.to_owned(),
+            header: Header::from_tree(&object),
+            defined,
+            object,
+        }
+    }
+
     pub(super) fn read(kv: &KeyValue) -> Result<Item> {
         let failure = || {
             format!(
@@ -51,31 +85,32 @@ impl Item {
                 String::from_utf8_lossy(&kv.key)
             )
         };
-        let ((group, plural), _) = parts(&kv.key).with_context(failure)?;
+        let (kind, _) = parts(&kv.key).with_context(failure)?;
         // The error could quote a Secret.
         let object =
             serde_json::from_slice::<Value>(&kv.value).ok().filter(|object| object["metadata"].is_object());
-        Ok(Item { group: group.to_owned(), plural: plural.to_owned(), object: object.with_context(failure)? })
+        Ok(Item::new(kind, object.with_context(failure)?))
     }
 
     pub(super) fn kind(&self) -> Kind<'_> {
         (&self.group, &self.plural)
     }
 
-    pub(super) fn text(&self, path: &str) -> &str {
-        text(&self.object, path)
+    /// Decodes the view of its kind.
+    pub(super) fn view<V: FromTree>(&self) -> V {
+        V::from_tree(&self.object)
     }
 
     pub(super) fn name(&self) -> &str {
-        self.text("/metadata/name")
+        &self.header.metadata.name
     }
 
     pub(super) fn namespace(&self) -> &str {
-        self.text("/metadata/namespace")
+        &self.header.metadata.namespace
     }
 
     pub(super) fn uid(&self) -> &str {
-        self.text("/metadata/uid")
+        &self.header.metadata.uid
     }
 
     pub(super) fn is(&self, kind: Kind<'_>, name: &str) -> bool {
@@ -86,26 +121,25 @@ impl Item {
         is_deleting(&self.object)
     }
 
-    pub(super) fn owners(&self) -> &[Value] {
-        list(&self.object, "/metadata/ownerReferences")
+    pub(super) fn owners(&self) -> &[Reference] {
+        &self.header.metadata.owner_references
     }
 
-    pub(super) fn controller(&self) -> Option<&Value> {
-        self.owners().iter().find(|owner| owner["controller"] == true)
+    pub(super) fn controller(&self) -> Option<&Reference> {
+        self.owners().iter().find(|owner| owner.controller)
     }
 
     pub(super) fn is_owned_by(&self, other: &Item) -> bool {
-        self.owners().iter().any(|owner| owner["uid"] == other.uid())
+        self.owners().iter().any(|owner| owner.uid == other.uid())
     }
 
     /// Whether this is the definition of the other one's kind.
     pub(super) fn defines(&self, other: &Item) -> bool {
-        self.kind() == DEFINITIONS
-            && (self.text("/spec/group"), self.text("/spec/names/plural")) == other.kind()
+        self.defined.as_ref().is_some_and(|spec| (&*spec.group, &*spec.names.plural) == other.kind())
     }
 
     pub(super) fn collection(&self) -> String {
-        collection_path(self.text("apiVersion"), self.namespace(), &self.plural)
+        collection_path(&self.header.api_version, self.namespace(), &self.plural)
     }
 
     pub(super) fn path(&self) -> String {
@@ -117,7 +151,7 @@ impl Item {
 impl fmt::Display for Item {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let group = if self.group == "core" { String::new() } else { format!(".{}", self.group) };
-        let name = format!("{}{group}/{}", self.text("kind").to_lowercase(), self.name());
+        let name = format!("{}{group}/{}", self.header.kind.to_lowercase(), self.name());
         out.write_str(&name.replace(char::is_control, "?"))
     }
 }
@@ -137,14 +171,13 @@ pub(super) fn find_kind(word: &str, items: &[Item]) -> Option<(String, String)> 
     let built_in = built_in.map(|row| row.stored_in()).map(|kind| {
         (if kind.group.is_empty() { "core" } else { &*kind.group }.to_owned(), kind.resource.to_string())
     });
-    let custom = items.iter().filter(|item| item.kind() == DEFINITIONS).filter(|item| {
-        let names = ["plural", "singular", "kind"].map(|name| text(&item.object["spec"]["names"], name));
+    let custom = items.iter().filter_map(|item| item.defined.as_deref()).filter(|spec| {
+        let Names { plural, singular, kind, short } = &spec.names;
         matches(
-            item.text("/spec/group"),
-            &[&names[..], &texts(&item.object, "/spec/names/shortNames")].concat(),
+            &spec.group,
+            &Vec::from_iter([plural, singular, kind].into_iter().chain(short).map(Text::as_str)),
         )
     });
-    let custom =
-        custom.map(|item| (item.text("/spec/group").to_owned(), item.text("/spec/names/plural").to_owned()));
+    let custom = custom.map(|spec| (spec.group.to_string(), spec.names.plural.to_string()));
     built_in.chain(custom).next()
 }

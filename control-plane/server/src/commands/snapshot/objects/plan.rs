@@ -5,12 +5,16 @@
 
 use super::item::{CLAIMS, DEFINITIONS, Item, NAMESPACES, VOLUMES};
 use serde_json::{Value, json};
-use skep_object::json::{annotation, is_deleting, list, text};
+use skep_object::json::{is_deleting, list, text};
 use skep_object::well_known::{
     BIND_COMPLETED, BOUND_BY_CONTROLLER, ENDPOINTS_MANAGED_BY, PROVISIONED_BY, SELECTED_NODE,
     SLICE_MANAGED_BY,
 };
 use skep_object::{local_volumes, token_secret};
+use skep_views::pod::PodSpec;
+use skep_views::{
+    FromTree, Header, Job, ObjectMeta, Pod, Present, Secret, Service, Text, VolumePhase, views,
+};
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
 
@@ -18,6 +22,49 @@ use std::collections::{HashMap, HashSet};
 pub(super) const AWAITS_OWNERS: &str = "skep.dev/awaits-owners";
 /// Longest chain of owners that decides the order. Owners may form a cycle.
 const MOST_OWNERS: usize = 10;
+
+views! {
+    /// A PersistentVolumeClaim.
+    pub(super) struct Claim {
+        volume_name: Option<Text> = "spec" / "volumeName",
+        phase: VolumePhase = "status" / "phase",
+    }
+
+    /// A PersistentVolume.
+    pub(super) struct Volume {
+        metadata: ObjectMeta = "metadata",
+        spec: VolumeSpec = "spec",
+    }
+
+    pub(super) struct VolumeSpec {
+        holder: Holder = "claimRef",
+        reclaim_policy: Text = "persistentVolumeReclaimPolicy",
+    }
+
+    pub(super) struct Holder {
+        namespace: Text = "namespace",
+        name: Text = "name",
+        uid: Option<Text> = "uid",
+    }
+
+    struct StatefulSet {
+        claim_templates: Box<[Header]> = "spec" / "volumeClaimTemplates",
+    }
+
+    /// A Job.
+    struct Selecting {
+        is_manual: bool = "spec" / "manualSelector",
+    }
+
+    /// A pod.
+    struct Managed {
+        managers: Box<[Manager]> = "metadata" / "managedFields",
+    }
+
+    struct Manager {
+        node_name: Option<Present> = "fieldsV1" / "f:spec" / "f:nodeName",
+    }
+}
 
 /// The steps of the order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -54,39 +101,38 @@ fn pod_spec(item: &Item) -> Option<&Value> {
 
 /// Whether the pods of an object mount a claim.
 fn uses(item: &Item, claim: &Item) -> bool {
-    let mut volumes = pod_spec(item).map_or(&[][..], |spec| list(spec, "volumes")).iter();
-    let is_of_template = |template: &Value| {
-        let start = format!("{}-{}-", text(template, "/metadata/name"), item.name());
+    let mounts =
+        |spec: PodSpec| spec.volumes.iter().any(|volume| volume.claim_name.as_deref() == Some(claim.name()));
+    let is_of_template = |template: &Header| {
+        let start = format!("{}-{}-", template.metadata.name, item.name());
         claim.name().strip_prefix(&start).is_some_and(|ordinal| ordinal.parse::<u32>().is_ok())
     };
     claim.kind() == CLAIMS
-        && (volumes.any(|volume| volume["persistentVolumeClaim"]["claimName"] == claim.name())
-            || list(&item.object, "/spec/volumeClaimTemplates").iter().any(is_of_template))
+        && (pod_spec(item).map(PodSpec::from_tree).is_some_and(mounts)
+            || item.view::<StatefulSet>().claim_templates.iter().any(is_of_template))
 }
 
 /// Whether the cluster makes an object anew, or has no use for it.
 fn is_made_anew(item: &Item) -> bool {
-    let labels = &item.object["metadata"]["labels"];
+    let labels = &item.header.metadata.labels;
     item.is_deleting()
-        || item.controller().is_some_and(|owner| owner["kind"] == "Pod")
+        || item.controller().is_some_and(|owner| owner.kind == "Pod")
         || match item.kind() {
             ("core", "events") | ("certificates.k8s.io", "podcertificaterequests") => true,
             ("core", "pods") => item.controller().is_some(),
             ("core", "configmaps") => item.name() == "kube-root-ca.crt",
-            ("core", "endpoints") => labels[ENDPOINTS_MANAGED_BY].is_string(),
+            ("core", "endpoints") => labels.get(ENDPOINTS_MANAGED_BY).is_some(),
             ("discovery.k8s.io", "endpointslices") => {
-                text(labels, SLICE_MANAGED_BY).ends_with("-controller.k8s.io")
+                labels.get(SLICE_MANAGED_BY).is_some_and(|manager| manager.ends_with("-controller.k8s.io"))
             }
             _ => false,
         }
 }
 
 fn has_finished(item: &Item) -> bool {
-    let is_final =
-        |one: &Value| (one["type"] == "Complete" || one["type"] == "Failed") && one["status"] == "True";
     match item.kind() {
-        ("core", "pods") => matches!(item.text("/status/phase"), "Succeeded" | "Failed"),
-        ("batch", "jobs") => list(&item.object, "/status/conditions").iter().any(is_final),
+        ("core", "pods") => item.view::<Pod>().is_finished(),
+        ("batch", "jobs") => item.view::<Job>().finished().is_some(),
         _ => false,
     }
 }
@@ -98,11 +144,16 @@ pub(super) fn is_history(item: &Item) -> bool {
 
 /// Whether an object is a claim that was bound. One that only names a volume has no right to it.
 pub(super) fn had_volume(item: &Item) -> bool {
-    item.kind() == CLAIMS && matches!(item.text("/status/phase"), "Bound" | "Lost")
+    item.kind() == CLAIMS && matches!(item.view::<Claim>().phase, VolumePhase::Bound | VolumePhase::Lost)
+}
+
+/// The name of a claim's volume; empty if it has none.
+pub(super) fn volume_name(claim: &Item) -> Text {
+    claim.view::<Claim>().volume_name.unwrap_or_default()
 }
 
 fn is_token(item: &Item) -> bool {
-    item.kind() == ("core", "secrets") && item.text("type") == token_secret::TYPE
+    item.kind() == ("core", "secrets") && item.view::<Secret>().kind == token_secret::TYPE
 }
 
 /// Whether `--overwrite` replaces an object.
@@ -153,8 +204,7 @@ impl<'a> Plan<'a> {
             _ => Step::Data,
         };
         let by_uid: HashMap<_, _> = chosen.iter().map(|item| (item.uid(), *item)).collect();
-        let owner =
-            |item: &&'a Item| item.owners().iter().find_map(|owner| by_uid.get(text(owner, "uid")).copied());
+        let owner = |item: &&'a Item| item.owners().iter().find_map(|owner| by_uid.get(&*owner.uid).copied());
         let mut items: Vec<_> = chosen.iter().map(|item| (step(item), *item)).collect();
         items.sort_by_cached_key(|(step, item)| {
             (*step, Reverse(std::iter::successors(Some(*item), owner).take(MOST_OWNERS).count()))
@@ -213,13 +263,12 @@ pub(super) fn body(item: &Item) -> (Value, Option<String>) {
         ("core", "pods") => {
             remove(&mut object, "/spec", &["ephemeralContainers"]);
             // A node that the scheduler has chosen belongs to no manager.
-            let managers = list(&item.object, "/metadata/managedFields");
-            if !managers.iter().any(|one| one["fieldsV1"]["f:spec"]["f:nodeName"].is_object()) {
+            if item.view::<Managed>().managers.iter().all(|one| one.node_name.is_none()) {
                 remove(&mut object, "/spec", &["nodeName"]);
             }
         }
         ("batch", "jobs") => {
-            if item.object["spec"]["manualSelector"] != true {
+            if !item.view::<Selecting>().is_manual {
                 remove(&mut object, "/spec", &["selector"]);
                 for labels in ["/metadata/labels", "/spec/template/metadata/labels"] {
                     remove(&mut object, labels, &["controller-uid", "batch.kubernetes.io/controller-uid"]);
@@ -233,7 +282,8 @@ pub(super) fn body(item: &Item) -> (Value, Option<String>) {
             note = Some("gets a new token: replace the copies outside the cluster".to_owned());
         }
         ("core", "services") => {
-            let address = item.object.pointer("/status/loadBalancer/ingress/0/ip").and_then(Value::as_str);
+            let Service { ingress, .. } = item.view();
+            let address = ingress.first().map(|first| &first.ip).filter(|ip| !ip.is_empty());
             note =
                 address.map(|address| format!("had the external address {address}, and may get another one"));
         }
@@ -267,21 +317,21 @@ pub(super) fn reservation(
     volume: Option<&Value>,
     former: Option<&Item>,
 ) -> Result<Value, String> {
-    let name = claim.text("/spec/volumeName");
-    let Some(volume) = volume.filter(|volume| !is_deleting(volume)) else {
-        return Err(match former.filter(|former| keeps_data(&former.object)) {
+    let name = volume_name(claim);
+    let Some(volume) = volume.filter(|volume| !is_deleting(volume)).map(Volume::from_tree) else {
+        return Err(match former.filter(|former| keeps_data(&former.view())) {
             Some(_) => format!(
                 "its volume was deleted, but the storage may still have the data: bring back pv/{name} first"
             ),
             None => format!("its data is gone, since the volume {name} was deleted"),
         });
     };
-    let (namespace, holder) = (text(volume, "/spec/claimRef/namespace"), text(volume, "/spec/claimRef/name"));
-    if !holder.is_empty() && (namespace, holder) != (claim.namespace(), claim.name()) {
+    let Holder { namespace, name: holder, uid } = &volume.spec.holder;
+    if !holder.is_empty() && (&**namespace, &**holder) != (claim.namespace(), claim.name()) {
         return Err(format!("its volume {name} was given to the claim {namespace}/{holder}"));
     }
-    let is_local = annotation(volume, PROVISIONED_BY) == Some(local_volumes::PROVISIONER);
-    if !is_local && !keeps_data(volume) && volume["spec"]["claimRef"]["uid"].is_string() {
+    let is_local = volume.metadata.annotations.get(PROVISIONED_BY) == Some(local_volumes::PROVISIONER);
+    if !is_local && !keeps_data(&volume) && uid.is_some() {
         return Err(format!("the provisioner is deleting its volume {name}"));
     }
     let reference = json!({
@@ -289,23 +339,24 @@ pub(super) fn reservation(
         "uid": null, "resourceVersion": null,
     });
     Ok(
-        json!({"metadata": {"resourceVersion": volume["metadata"]["resourceVersion"]}, "spec": {"claimRef": reference}}),
+        json!({"metadata": {"resourceVersion": volume.metadata.resource_version}, "spec": {"claimRef": reference}}),
     )
 }
 
 /// The kept volumes of later claims with the name of `claim`, and until when they are kept.
 pub(super) fn later_volumes<'a>(
     claim: &'a Item,
-    volumes: &'a [Value],
+    volumes: &'a [Volume],
 ) -> impl Iterator<Item = (&'a str, &'a str)> {
-    let is_later = |volume: &&Value| {
-        let holder = &volume["spec"]["claimRef"];
-        (text(holder, "namespace"), text(holder, "name")) == (claim.namespace(), claim.name())
-            && text(volume, "/metadata/name") != claim.text("/spec/volumeName")
-            && text(volume, "/metadata/creationTimestamp") >= claim.text("/metadata/creationTimestamp")
+    let own = volume_name(claim);
+    let is_later = move |Volume { metadata, spec }: &&Volume| {
+        (&*spec.holder.namespace, &*spec.holder.name) == (claim.namespace(), claim.name())
+            && metadata.name != own
+            && metadata.creation_timestamp >= claim.header.metadata.creation_timestamp
     };
-    let kept =
-        |volume| Some((text(volume, "/metadata/name"), annotation(volume, local_volumes::KEPT_UNTIL)?));
+    let kept = |Volume { metadata, .. }: &'a Volume| {
+        Some((&*metadata.name, metadata.annotations.get(local_volumes::KEPT_UNTIL)?))
+    };
     volumes.iter().filter(is_later).filter_map(kept)
 }
 
@@ -323,8 +374,8 @@ pub(super) fn has_same_content(former: &Item, live: &Value) -> bool {
 }
 
 /// Whether the data of a volume outlasts its claim.
-pub(super) fn keeps_data(volume: &Value) -> bool {
-    volume["spec"]["persistentVolumeReclaimPolicy"] == "Retain"
+pub(super) fn keeps_data(volume: &Volume) -> bool {
+    volume.spec.reclaim_policy == "Retain"
 }
 
 #[cfg(test)]
@@ -337,17 +388,13 @@ mod tests {
         let owners = Vec::from_iter(owner.map(|uid| json!({"uid": uid, "controller": true})));
         let namespace = if [NAMESPACES, DEFINITIONS].contains(&(group, plural)) { "" } else { "shop" };
         let metadata = json!({"name": name, "uid": name, "namespace": namespace, "ownerReferences": owners});
-        Item {
-            group: group.to_owned(),
-            plural: plural.to_owned(),
-            object: json!({"metadata": metadata, "spec": spec}),
-        }
+        Item::new((group, plural), json!({"metadata": metadata, "spec": spec}))
     }
 
     #[test]
     fn newer_data_of_a_claim_with_the_same_name_is_found() {
         let mut claim = item("core/persistentvolumeclaims", "data", None, json!({"volumeName": "own"}));
-        claim.object["metadata"]["creationTimestamp"] = json!("2027-01-02T00:00:00Z");
+        claim.header.metadata.creation_timestamp = "2027-01-02T00:00:00Z".parse().ok();
         let volume = |(name, holder, day): (&str, &str, u8)| {
             let (created, annotations) =
                 (format!("2027-01-0{day}T00:00:00Z"), json!({local_volumes::KEPT_UNTIL: "end"}));
@@ -355,7 +402,7 @@ mod tests {
             json!({"metadata": metadata, "spec": {"claimRef": {"namespace": "shop", "name": holder}}})
         };
         let all = [("older", "data", 1), ("own", "data", 2), ("newer", "data", 3), ("other", "logs", 3)]
-            .map(volume);
+            .map(|one| Volume::from_tree(&volume(one)));
         assert_eq!(Vec::from_iter(later_volumes(&claim, &all)), [("newer", "end")]);
     }
 
