@@ -12,7 +12,8 @@ use skep_object::well_known::{BOUND_BY_CONTROLLER, SELECTED_NODE};
 use skep_object::{Object, Status, local_volumes};
 use skep_views::collections::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES};
 use skep_views::{
-    ClaimObject, CsiDriver, PersistentVolume, PersistentVolumeClaim, StorageClass, View, VolumePhase,
+    ClaimObject, CsiDriver, FromTree, PersistentVolume, PersistentVolumeClaim, StorageClass, Text, View,
+    VolumePhase, views,
 };
 use std::borrow::Cow;
 use std::collections::{BTreeSet, HashMap};
@@ -63,20 +64,32 @@ impl VolumeList {
     fn remove(&mut self, name: &str) -> Option<Value> {
         let index = self.indexes.remove(name)?;
         let removed = self.trees.swap_remove(index);
-        if let Some(moved) = self.trees.get(index).and_then(|tree| tree["metadata"]["name"].as_str()) {
-            self.indexes.insert(moved.into(), index);
+        if let Some(moved) = self.trees.get(index) {
+            self.indexes.insert(Filed::from_tree(moved).name.into(), index);
         }
         Some(removed)
     }
 }
 
-/// Namespace and name of a claim.
-type ClaimKey = (Box<str>, Box<str>);
+views! {
+    /// Namespace and name of a claim, from its metadata or from a reference to it.
+    #[derive(Hash)]
+    struct ClaimKey {
+        namespace: Text = "namespace",
+        name: Text = "name",
+    }
 
-/// Reads the key from the metadata of a claim, or from a reference to it.
-fn claim_key(tree: &Value) -> ClaimKey {
-    let part = |field: &str| tree[field].as_str().unwrap_or_default().into();
-    (part("namespace"), part("name"))
+    /// What a PersistentVolume is filed by.
+    struct Filed {
+        name: Text = "metadata" / "name",
+        claim: Option<ClaimKey> = "spec" / "claimRef",
+    }
+
+    /// What the volumes for a PersistentVolumeClaim are found by.
+    struct Wanted {
+        key: ClaimKey = "metadata",
+        volume: Text = "spec" / "volumeName",
+    }
 }
 
 /// Cache of all PersistentVolumes. There may be one for each pod, so it is divided by what the claims of a pod need.
@@ -103,11 +116,11 @@ impl Volumes {
 
     /// The volumes that matter for a claim: the one that it names, or else the one that is reserved for it, or else all that are free.
     fn for_claim(&self, claim: &Value) -> Cow<'_, [Value]> {
-        let name = claim["spec"]["volumeName"].as_str().unwrap_or_default();
-        if !name.is_empty() {
-            return Cow::Borrowed(self.get(name).map(std::slice::from_ref).unwrap_or_default());
+        let Wanted { key, volume } = Wanted::from_tree(claim);
+        if !volume.is_empty() {
+            return Cow::Borrowed(self.get(&volume).map(std::slice::from_ref).unwrap_or_default());
         }
-        let names = self.by_claim.get(&claim_key(&claim["metadata"])).into_iter().flatten();
+        let names = self.by_claim.get(&key).into_iter().flatten();
         let reserved: Vec<Value> = names.filter_map(|name| self.claimed.get(name)).cloned().collect();
         // One that does not satisfy the claim is passed over.
         if candidates(claim, &reserved).is_empty() {
@@ -118,12 +131,11 @@ impl Volumes {
     }
 
     fn put(&mut self, name: &str, tree: Value) {
-        let reference = &tree["spec"]["claimRef"];
-        if reference.is_null() {
-            self.free.push(name, tree);
-        } else {
-            self.by_claim.entry(claim_key(reference)).or_default().insert(name.into());
+        if let Some(key) = Filed::from_tree(&tree).claim {
+            self.by_claim.entry(key).or_default().insert(name.into());
             self.claimed.push(name, tree);
+        } else {
+            self.free.push(name, tree);
         }
     }
 
@@ -133,7 +145,7 @@ impl Volumes {
             return free;
         }
         let tree = self.claimed.remove(name)?;
-        let key = claim_key(&tree["spec"]["claimRef"]);
+        let key = Filed::from_tree(&tree).claim.unwrap_or_default();
         if let Some(names) = self.by_claim.get_mut(&key) {
             names.remove(name);
             if names.is_empty() {
