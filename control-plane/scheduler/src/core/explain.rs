@@ -139,7 +139,7 @@ type Shortage<'a> = (&'a str, i64);
 /// What ends a rejection. Without `node`, the text reveals nothing about the node.
 fn steps(pod: &Pod, node: Option<&Node>, rejection: &Rejection, shortages: &[Shortage<'_>]) -> Vec<String> {
     let Some(plugin) = rejection.plugin else { return Vec::new() };
-    let says = |text: &str| rejection.reasons.iter().any(|reason| reason.contains(text));
+    let says = |text: &str| rejection.reasons.iter().any(|reason| reason == text);
     let step = match plugin {
         Plugin::NodeResourcesFit => {
             let is_full = says(filter::TOO_MANY_PODS).then(|| "remove a pod from the node".to_owned());
@@ -172,7 +172,7 @@ fn steps(pod: &Pod, node: Option<&Node>, rejection: &Rejection, shortages: &[Sho
         Plugin::InterPodAffinity if rejection.unresolvable => {
             "run a pod there that the required pod affinity selects"
         }
-        Plugin::InterPodAffinity if says("existing pods") => {
+        Plugin::InterPodAffinity if says(filter::REPELLED) => {
             "use labels that no anti-affinity of other pods selects"
         }
         Plugin::InterPodAffinity => "make the pod anti-affinity preferred instead of required",

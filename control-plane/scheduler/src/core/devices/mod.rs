@@ -35,12 +35,21 @@ use views::Granted;
 
 /// Worded as upstream's.
 const ELSEWHERE: &str = "resourceclaim not available on the node";
-/// Appears in the reason for rejecting a node if a selector fails with an error for one of its devices.
-const SELECTOR_FAILED: &str = "CEL runtime error";
+
+/// Why claims get no devices on a node.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NoDevices {
+    /// A selector fails with an error for one of the node's devices.
+    #[error("{0}")]
+    SelectorFailed(String),
+    /// The requests cannot be satisfied.
+    #[error("{0}")]
+    Unsatisfied(String),
+}
 
 /// The error of a selector, if that is why a node has no devices. Other nodes are not used then, so that the mistake gets noticed.
 pub(super) fn selector_error(rejection: &Rejection) -> Option<&str> {
-    rejection.reasons.iter().map(AsRef::as_ref).find(|reason: &&str| reason.contains(SELECTOR_FAILED))
+    rejection.reasons.first().filter(|_| rejection.selector_failed).map(AsRef::as_ref)
 }
 
 /// A claim that has devices.
@@ -97,12 +106,17 @@ impl DeviceNeeds {
         if !self.allocated.iter().all(|claim| claim.is_available_on(node)) {
             return Some(Rejection::unresolvable(ELSEWHERE));
         }
-        self.allocate(node).err().map(Rejection::unresolvable)
+        Some(match self.allocate(node).err()? {
+            NoDevices::SelectorFailed(why) => {
+                Rejection { selector_failed: true, ..Rejection::unresolvable(why) }
+            }
+            NoDevices::Unsatisfied(why) => Rejection::unresolvable(why),
+        })
     }
 
     /// The devices that the claims without any would get on a node. The error says why there are none.
-    pub fn allocate(&self, node: &Node) -> Result<Vec<Allocation>, String> {
-        let extended = extended::claim_on(&self.extended, node)?;
+    pub fn allocate(&self, node: &Node) -> Result<Vec<Allocation>, NoDevices> {
+        let extended = extended::claim_on(&self.extended, node).map_err(NoDevices::Unsatisfied)?;
         let claims = self.requests.iter().chain(extended.iter().map(|(claim, _)| claim));
         let claims: Vec<&ClaimRequest> = claims.collect();
         if claims.is_empty() {

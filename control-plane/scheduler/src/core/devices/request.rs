@@ -1,6 +1,6 @@
 //! The requests of ResourceClaims that have no devices yet.
 
-use super::SELECTOR_FAILED;
+use super::NoDevices;
 use super::capacity::Capacity;
 use super::inventory::Device;
 use super::usage::Amounts;
@@ -171,7 +171,7 @@ impl Alternative {
     }
 
     /// Whether it selects a device, whoever uses that.
-    pub(super) fn selects(&self, device: &Device) -> Result<bool, String> {
+    pub(super) fn selects(&self, device: &Device) -> Result<bool, NoDevices> {
         let has = |(name, wanted): &(String, Quantity)| {
             let mut capacities = device.capacities.iter();
             capacities.any(|capacity| capacity.name == *name && capacity.total >= *wanted)
@@ -186,7 +186,9 @@ impl Alternative {
                 Ok(false) => return Ok(false),
                 Err(why) => {
                     let (position, id) = (&selector.position, &device.id);
-                    return Err(format!("{position} on device {id}: {SELECTOR_FAILED}: {why}"));
+                    return Err(NoDevices::SelectorFailed(format!(
+                        "{position} on device {id}: CEL runtime error: {why}"
+                    )));
                 }
             }
         }

@@ -3,6 +3,7 @@
 //! The number of combinations grows exponentially with the devices that a claim asks for, so the search ends after [`STEPS_MAX`] steps
 //! without a solution. Devices that can replace each other are tried once.
 
+use super::NoDevices;
 use super::inventory::{Device, Inventory};
 use super::request::{Alternative, CLAIM_MAX, ClaimRequest, Constraint};
 use super::usage::{Amounts, DevicesInUse, has_room};
@@ -90,7 +91,7 @@ pub(super) fn search<'a>(
     claims: &'a [&'a ClaimRequest],
     supply: Supply<'a>,
     node: &Node,
-) -> Result<Vec<Selection<'a>>, String> {
+) -> Result<Vec<Selection<'a>>, NoDevices> {
     let devices = supply.inventory.on(node);
     let mut problem = None;
     let mut requests = Vec::new();
@@ -102,10 +103,10 @@ pub(super) fn search<'a>(
                     && let Some(pool) = supply.inventory.unsettled_on(node)
                 {
                     problem.get_or_insert_with(|| {
-                        format!(
+                        NoDevices::Unsatisfied(format!(
                             "claim {}, request {}: asks for all devices, but resource pool {pool} is currently being updated",
                             claim.name, alternative.name
-                        )
+                        ))
                     });
                     continue;
                 }
@@ -133,7 +134,7 @@ pub(super) fn search<'a>(
     } else {
         "cannot allocate all claims"
     };
-    Err(problem.unwrap_or_else(|| default.to_owned()))
+    Err(problem.unwrap_or_else(|| NoDevices::Unsatisfied(default.to_owned())))
 }
 
 /// The devices that an alternative can have; none if they are too few. A selector that fails for a device does not select it.
@@ -142,7 +143,7 @@ fn candidates<'a>(
     alternative: &'a Alternative,
     devices: &[&'a Device],
     supply: Supply<'a>,
-    problem: &mut Option<String>,
+    problem: &mut Option<NoDevices>,
 ) -> Option<Candidates<'a>> {
     let (mut found, mut all) = (Vec::new(), 0);
     for (position, device) in devices.iter().copied().enumerate() {

@@ -9,6 +9,7 @@ use std::borrow::Cow;
 
 /// Worded as upstream's.
 pub(crate) const TOO_MANY_PODS: &str = "Too many pods";
+pub(crate) const REPELLED: &str = "node(s) didn't satisfy existing pods anti-affinity rules";
 pub(crate) const ENFORCED_AFFINITY: &str = "node(s) didn't match scheduler-enforced node affinity";
 
 /// The filters, by the plugin of kube-scheduler that decides the same.
@@ -67,6 +68,8 @@ pub struct Rejection {
     pub reasons: Vec<Cow<'static, str>>,
     /// Whether removing pods from the node cannot help (`UnschedulableAndUnresolvable`).
     pub unresolvable: bool,
+    /// Whether the reason is that a selector of the pod's claims fails with an error.
+    pub selector_failed: bool,
 }
 
 impl Rejection {

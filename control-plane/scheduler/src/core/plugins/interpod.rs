@@ -1,6 +1,6 @@
 //! Pod affinity and anti-affinity (`InterPodAffinity`).
 
-use super::filter::Rejection;
+use super::filter::{REPELLED, Rejection};
 use crate::core::model::{Pod, PodTerm};
 use crate::core::state::{Cluster, DomainCounts, NodeId, Role};
 
@@ -92,7 +92,7 @@ impl<'a> RequiredTerms<'a> {
             return Some(Rejection::resolvable("node(s) didn't match pod anti-affinity rules"));
         }
         let is_excluded = self.excluding.at(node) > 0;
-        is_excluded.then(|| Rejection::resolvable("node(s) didn't satisfy existing pods anti-affinity rules"))
+        is_excluded.then(|| Rejection::resolvable(REPELLED))
     }
 }
 

@@ -93,7 +93,7 @@ fn chosen(needs: &DeviceNeeds, on: &str) -> Result<Vec<String>, String> {
             .map(|one| format!("{}:{}", one["request"].as_str().unwrap(), one["device"].as_str().unwrap()));
         shown.collect::<Vec<_>>().join(" ")
     };
-    Ok(needs.allocate(&node(on))?.into_iter().map(shown).collect())
+    Ok(needs.allocate(&node(on)).map_err(|why| why.to_string())?.into_iter().map(shown).collect())
 }
 
 fn exactly(class: &str, more: Value) -> Value {
