@@ -19,7 +19,6 @@ mod endpoints;
 mod endpointslice;
 mod expiry;
 mod garbage;
-mod gateway;
 mod history;
 mod index;
 mod job;
@@ -55,12 +54,12 @@ mod workload;
 
 pub use authority::{AccountToken, Authority};
 pub use dns::ClusterDns;
-pub use gateway::expose_certificates;
 pub use loadbalancer::LoadBalancer;
 pub use nodes::check_cluster_cidr;
 pub use nodes::ipam::expose_pod_cidrs;
 use parking_lot::Mutex;
 pub use policies::PolicyChecker;
+pub use runtime::{Key, Outcome, Queue, work};
 use selection::{CONTROLLERS, GARBAGE_COLLECTOR, OWN};
 pub use selection::{Selection, is_own};
 use skep_client::{Client, Collection, Informer};
@@ -76,8 +75,8 @@ use std::time::Duration;
 /// Name of the controller of the cluster's DNS Service.
 const CLUSTER_DNS: &str = "cluster-dns-controller";
 
-/// Name of the controller of Ingresses and Gateways.
-const GATEWAY: &str = "gateway-controller";
+/// Name of the controller of Ingresses and Gateways, which is in the crate `skep-gateway-controller`.
+pub const GATEWAY: &str = "gateway-controller";
 
 /// Name of the controller of addresses for Services of type LoadBalancer.
 const LOAD_BALANCER: &str = "load-balancer-controller";
@@ -128,10 +127,6 @@ pub struct Config {
     pub server_addresses: Vec<std::net::IpAddr>,
     /// Whether to create the StorageClass of local volumes.
     pub local_volumes: bool,
-    /// Whether the gateway serves Ingresses and Gateways.
-    pub gateway: bool,
-    /// The URL of the ACME server for their certificates.
-    pub acme_directory: String,
     /// Signs tokens and certificates.
     pub authority: Arc<dyn Authority>,
     /// Checks the expressions of ValidatingAdmissionPolicies.
@@ -148,8 +143,9 @@ pub struct Config {
 pub type ClientFor = Arc<dyn Fn(&'static str) -> Arc<dyn Client> + Send + Sync>;
 
 /// The shared informers, one per resource.
-pub(crate) struct Informers {
-    client: Arc<dyn Client>,
+pub struct Informers {
+    /// Their client, which may list and watch everything.
+    pub client: Arc<dyn Client>,
     by_collection: Arc<Mutex<HashMap<Collection, Informer>>>,
     pub(crate) pods: Informer,
     pub(crate) nodes: Informer,
@@ -163,7 +159,8 @@ pub(crate) struct Informers {
 }
 
 impl Informers {
-    fn start(client: Arc<dyn Client>) -> Self {
+    /// Starts those that most controllers need.
+    pub fn start(client: Arc<dyn Client>) -> Self {
         let mut by_collection = HashMap::new();
         let mut all = |collection: Collection| {
             let informer = Informer::all(client.clone(), collection.clone());
@@ -193,7 +190,7 @@ impl Informers {
     }
 
     /// The informer of a collection, which runs from its first use until the runtime ends.
-    pub(crate) fn of(&self, collection: &Collection) -> Informer {
+    pub fn of(&self, collection: &Collection) -> Informer {
         let mut all = self.by_collection.lock();
         let start = || Informer::all(self.client.clone(), collection.clone());
         all.entry(collection.clone()).or_insert_with(start).clone()
@@ -204,7 +201,8 @@ impl Informers {
         Informer::start(self.client.clone(), SECRETS, "", &format!("type={kind}"))
     }
 
-    async fn synced(&self) {
+    /// Returns once those that have started are up to date.
+    pub async fn synced(&self) {
         let all: Vec<Informer> = self.by_collection.lock().values().cloned().collect();
         for informer in all {
             informer.synced().await;
@@ -240,6 +238,16 @@ impl Context {
     }
 }
 
+/// What a controller of another crate shares with these.
+pub struct Shared<'a> {
+    /// The client with its identity.
+    pub client: Arc<dyn Client>,
+    /// The shared informers.
+    pub informers: &'a Informers,
+    /// See [`Config::resources`].
+    pub resources: tokio::sync::watch::Receiver<Vec<ManagedResource>>,
+}
+
 /// The controllers before they start, with informers that are up to date.
 pub struct Controllers(Context);
 
@@ -261,6 +269,16 @@ impl Controllers {
         for controller in OWN.iter().filter(|controller| selection.includes(controller.name)) {
             (controller.start)(&self.0);
         }
+    }
+
+    /// What a controller of another crate starts with; none if it is not selected.
+    pub fn shared_with(&self, controller: &'static str) -> Option<Shared<'_>> {
+        let Context { informers, config, .. } = &self.0;
+        config.selection.includes(controller).then(|| Shared {
+            client: self.0.client(controller),
+            informers,
+            resources: config.resources.clone(),
+        })
     }
 
     /// Starts the selected controllers that kube-controller-manager has as well. They run until the runtime ends and may be

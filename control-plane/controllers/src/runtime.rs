@@ -28,13 +28,16 @@ const QUIET_LOAD: Duration = Duration::from_secs(2);
 
 /// Namespace (empty for cluster-scoped objects) and name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct Key {
-    pub(crate) namespace: String,
-    pub(crate) name: String,
+pub struct Key {
+    /// The namespace.
+    pub namespace: String,
+    /// The name.
+    pub name: String,
 }
 
 impl Key {
-    pub(crate) fn new(namespace: &str, name: &str) -> Self {
+    /// From its parts.
+    pub fn new(namespace: &str, name: &str) -> Self {
         Key { namespace: namespace.to_owned(), name: name.to_owned() }
     }
 
@@ -43,10 +46,11 @@ impl Key {
     }
 }
 
-pub(crate) type Queue = Arc<WorkQueue<Key>>;
+/// The keys that wait for a reconcile.
+pub type Queue = Arc<WorkQueue<Key>>;
 
 /// The result of a reconcile: `Some` to reconcile the key again after a delay.
-pub(crate) type Outcome = Result<Option<Duration>, Status>;
+pub type Outcome = Result<Option<Duration>, Status>;
 
 /// Adds the keys that `map` returns for each change of an informer.
 pub(crate) fn enqueue(
@@ -182,7 +186,7 @@ impl Workers {
 
 /// Starts `workers` tasks that reconcile keys until the process ends. A key is retried with backoff after an error or a panic,
 /// which affects no other key.
-pub(crate) fn work<F, Fut>(controller: &'static str, queue: &Queue, workers: usize, reconcile: F)
+pub fn work<F, Fut>(controller: &'static str, queue: &Queue, workers: usize, reconcile: F)
 where
     F: Fn(Key) -> Fut + Send + Sync + 'static,
     Fut: Future<Output = Outcome> + Send + 'static,

@@ -2,7 +2,7 @@
 
 use crate::{
     CLUSTER_DNS, Context, GATEWAY, LOAD_BALANCER, LOCAL_VOLUMES, accounts, autoscaler, bootstrap,
-    certificates, cronjob, daemonset, deployment, disruption, dns, endpoints, endpointslice, gateway, job,
+    certificates, cronjob, daemonset, deployment, disruption, dns, endpoints, endpointslice, job,
     legacytokens, loadbalancer, migration, namespace, nodes, policies, quota, replicaset, resourceclaim,
     servicecidr, statefulset, tokens, volume,
 };
@@ -24,10 +24,12 @@ const fn controller(name: &'static str, alias: &'static str, start: fn(&Context)
 /// Name and alias of the garbage collector, which starts after all others.
 pub(crate) const GARBAGE_COLLECTOR: (&str, &str) = ("garbage-collector-controller", "garbagecollector");
 
-/// The controllers that kube-controller-manager does not have.
+/// Name and alias of the controllers of other crates, which the server starts. kube-controller-manager does not have them.
+const OF_OTHER_CRATES: [(&str, &str); 1] = [(GATEWAY, "gateway")];
+
+/// The controllers of this crate that kube-controller-manager does not have.
 pub(crate) const OWN: &[Controller] = &[
     controller(CLUSTER_DNS, "cluster-dns", dns::start),
-    controller(GATEWAY, "gateway", gateway::start),
     controller(LOAD_BALANCER, "load-balancer", loadbalancer::start),
     controller(LOCAL_VOLUMES, "local-volumes", volume::local::start),
 ];
@@ -36,6 +38,7 @@ pub(crate) const OWN: &[Controller] = &[
 #[must_use]
 pub fn is_own(name: &str) -> bool {
     OWN.iter().any(|controller| controller.name == name)
+        || OF_OTHER_CRATES.iter().any(|(own, _)| *own == name)
 }
 
 /// All controllers that kube-controller-manager has as well, except the garbage collector, in the order in which they start.
@@ -126,7 +129,7 @@ pub(crate) const CONTROLLERS: &[Controller] = &[
 ];
 
 fn all_names() -> impl Iterator<Item = (&'static str, &'static str)> {
-    CONTROLLERS.iter().chain(OWN).map(|c| (c.name, c.alias)).chain([GARBAGE_COLLECTOR])
+    CONTROLLERS.iter().chain(OWN).map(|c| (c.name, c.alias)).chain(OF_OTHER_CRATES).chain([GARBAGE_COLLECTOR])
 }
 
 /// Which controllers run, in the syntax of kube-controller-manager's flag `--controllers`: `*` for all, `name` for one more,
@@ -229,6 +232,7 @@ mod tests {
         assert!(parse("garbagecollector").needs_lease());
         assert!(!parse("cluster-dns-controller,local-volumes").needs_lease());
         assert!(is_own("cluster-dns-controller") && !is_own("job-controller"));
+        assert!(is_own(GATEWAY) && parse("gateway").includes(GATEWAY) && !parse("gateway").needs_lease());
         assert!(!parse("").needs_lease());
     }
 }

@@ -118,7 +118,7 @@ pub(crate) async fn api_server(
     server.metrics().include(move |out| storage::expose(&quota, out));
     server.report_process();
     server.metrics().include(skep_controllers::expose_pod_cidrs);
-    server.metrics().include(skep_controllers::expose_certificates);
+    server.metrics().include(skep_gateway_controller::expose_certificates);
     server.metrics().include(skep_scheduler::metrics::expose);
     if let Some(audit) = &setup.audit {
         server.record_with(audit.clone());

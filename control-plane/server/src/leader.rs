@@ -159,8 +159,6 @@ impl Leader {
             uses_pools: has_proxy,
             server_addresses: [&flags.api_address[..], &[network.advertise]].concat(),
             local_volumes: flags.local_volumes,
-            gateway: flags.gateway,
-            acme_directory: flags.acme_directory.clone(),
             root_ca,
             authority: Arc::new(Signer(rotation.clone())),
             served_definitions: caches.defined().subscribe(),
@@ -182,6 +180,13 @@ impl Leader {
         };
         let controllers = Controllers::prepare(Arc::new(client_for), config).await;
         controllers.start_own();
+        if let Some(shared) = controllers.shared_with(skep_controllers::GATEWAY) {
+            let (is_enabled, acme_directory) = (flags.gateway, flags.acme_directory.clone());
+            skep_gateway_controller::start(
+                shared,
+                skep_gateway_controller::Config { is_enabled, acme_directory },
+            );
+        }
         if let Some(candidate) = candidate {
             candidate.elected().await;
             controllers.start().await;

@@ -118,8 +118,6 @@ async fn start_cluster_with(mut handlers: Handlers) -> Cluster {
         uses_pools: true,
         server_addresses: Vec::new(),
         local_volumes: true,
-        gateway: false,
-        acme_directory: String::new(),
         authority: Arc::new(Signer(pki)),
         resources: watch::channel(Vec::new()).1,
         undiscovered: watch::channel(Vec::new()).1,

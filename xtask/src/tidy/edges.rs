@@ -18,8 +18,9 @@ const ROUTES: &str = "control-plane/gateway/routes/";
 const LAYERS: &[(&str, &[&str])] = &[
     (COMMON, &[COMMON]),
     // They are clients of the API server.
+    ("control-plane/gateway/controller/", &[COMMON, "control-plane/controllers/", "control-plane/gateway/"]),
     ("control-plane/gateway/", &[COMMON]),
-    ("control-plane/controllers/", &[COMMON, "control-plane/gateway/"]),
+    ("control-plane/controllers/", &[COMMON]),
     ("control-plane/scheduler/", &[COMMON, "control-plane/api/schema/"]),
     ("control-plane/store/transport/", &[COMMON, "control-plane/store/"]),
     // It is independent of Kubernetes.

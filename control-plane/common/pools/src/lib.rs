@@ -19,5 +19,7 @@ pub const VERSION: &str = "v1";
 pub const POOLS: &str = "addresspools";
 /// The resource of BGPPeers.
 pub const PEERS: &str = "bgppeers";
+/// The `loadBalancerClass` of Services that get an address from an AddressPool or none: never one of a node, or from a cloud.
+pub const POOLS_ONLY: &str = "skep.dev/address-pool";
 /// The field manager for the addresses of pools in the status of Services. A leader of a version without pools leaves them alone.
 pub const POOL_MANAGER: &str = "address-pool-controller";

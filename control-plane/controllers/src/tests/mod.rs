@@ -1,7 +1,6 @@
 //! Tests of running controllers, with their informers, handlers and queues, against the in-memory API.
 
 mod device_quotas;
-mod gateway;
 mod later_kinds;
 mod random;
 mod scale_to_zero;
@@ -61,8 +60,6 @@ fn config(selection: &str) -> Config {
         uses_pools: true,
         server_addresses: Vec::new(),
         local_volumes: false,
-        gateway: false,
-        acme_directory: String::new(),
         authority: Arc::new(NoKeys),
         policy_checker: PolicyChecker::new(|_| Vec::new()),
         resources: tokio::sync::watch::channel(resources.into()).1,

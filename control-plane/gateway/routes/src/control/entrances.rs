@@ -7,12 +7,10 @@ use crate::json::{Fields, list};
 use crate::{Kind, Plan, Problem, pod};
 use serde_json::{Value, json};
 use skep_object::names::{dns1035_label, dns1123_subdomain};
+use skep_pools::POOLS_ONLY;
 use skep_views::collections::SERVICES;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::net::IpAddr;
-
-/// The `loadBalancerClass` of Services that get an address from an AddressPool or none: never one of a node, or from a cloud.
-pub const POOLS_ONLY: &str = "skep.dev/address-pool";
 
 fn tree(pod_port: u16, is_balanced: bool) -> Value {
     let [http, https] = pod::ingress_ports(pod_port);

@@ -8,7 +8,6 @@ mod secrets;
 mod services;
 mod status;
 
-pub use entrances::POOLS_ONLY;
 pub use orders::Order;
 pub use release::{STATUS_MANAGER, released, reported};
 

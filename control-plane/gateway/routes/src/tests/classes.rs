@@ -2,10 +2,11 @@
 
 use super::World;
 use super::ingresses::ingress;
-use crate::control::{POOLS_ONLY, STATUS_MANAGER, Task, released};
+use crate::control::{STATUS_MANAGER, Task, released};
 use crate::pod::{ADDRESS, CLASS_PORTS, CONTROLLER, HTTP_PORT, SEPARATE_CONTROLLER, SHARED_ADDRESS};
 use crate::{Key, Kind};
 use serde_json::{Value, json};
+use skep_pools::POOLS_ONLY;
 
 impl World {
     fn class(&mut self, name: &str, controller: &str, annotations: Value) -> Key {

@@ -19,8 +19,9 @@ use serde_json::{Value, json};
 use skep_base::cidr;
 use skep_object::json::list;
 use skep_object::{FieldError, LabelSelector, well_known::HOSTNAME};
-use skep_pools::{BgpPeer, GROUP, PASSWORDS_NAME, PASSWORDS_NAMESPACE, POOL_MANAGER, Pool, Range, VERSION};
-use skep_routes::control::POOLS_ONLY;
+use skep_pools::{
+    BgpPeer, GROUP, PASSWORDS_NAME, PASSWORDS_NAMESPACE, POOL_MANAGER, POOLS_ONLY, Pool, Range, VERSION,
+};
 use skep_views::decode::{Field, Mode};
 use skep_views::{FromTree, views};
 use std::collections::{BTreeMap, BTreeSet};

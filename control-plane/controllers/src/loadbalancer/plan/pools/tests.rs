@@ -204,7 +204,7 @@ fn a_service_of_the_class_for_pools_gets_what_it_requests_or_nothing() {
         Node { name: "n".to_owned(), is_ready: true, external: Vec::new(), internal: vec![ip(200)], ports };
     let cluster = Cluster { nodes: vec![node], ..with_pool(&["10.0.0.0/29", "2001:db8::/120"]) };
     let spec = json!({
-        "type": "LoadBalancer", "loadBalancerClass": skep_routes::control::POOLS_ONLY, "ports": [{"port": 80}],
+        "type": "LoadBalancer", "loadBalancerClass": skep_pools::POOLS_ONLY, "ports": [{"port": 80}],
         "ipFamilies": ["IPv4", "IPv6"], "ipFamilyPolicy": "PreferDualStack",
     });
     for (key, value, outcome) in [

@@ -3,11 +3,11 @@
 
 mod accounts;
 mod certificates;
+#[cfg(test)]
+mod tests;
 
 pub use certificates::expose_certificates;
 
-use crate::runtime::{Key, Outcome, Queue, work};
-use crate::{Context, GATEWAY, ManagedResource};
 use jiff::Timestamp;
 use parking_lot::{Mutex, MutexGuard};
 use serde_json::Value;
@@ -16,15 +16,25 @@ use skep_client::{
     Change, Client, Collection, DeleteOptions, Informer, ListOptions, Patch, Recorder, Reference,
     WriteOptions,
 };
+use skep_controllers::{GATEWAY, Key, ManagedResource, Outcome, Queue, Shared, work};
 use skep_object::well_known::GATEWAY_MANAGED;
 use skep_object::{Object, Status};
 use skep_routes::control::{Cluster, STATUS_MANAGER, Task, is_managed, made, released, reported};
 use skep_routes::{Kind, Name, Plan, Problem, pod};
-use skep_views::collections::{ENDPOINT_SLICES, SERVICE_ACCOUNTS};
+use skep_views::collections::{ENDPOINT_SLICES, NAMESPACES, SERVICE_ACCOUNTS};
 use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use tokio::sync::watch;
+
+/// Configuration of the controller.
+#[derive(Clone, Debug)]
+pub struct Config {
+    /// Whether the gateway serves Ingresses and Gateways.
+    pub is_enabled: bool,
+    /// The URL of the ACME server for their certificates.
+    pub acme_directory: String,
+}
 
 struct Controller {
     client: Arc<dyn Client>,
@@ -47,10 +57,10 @@ struct Controller {
 }
 
 /// Starts the controller if the gateway is on. Otherwise removes what the controller has made earlier.
-pub(crate) fn start(context: &Context) {
-    let (client, reader) = (context.client(GATEWAY), context.informers.client.clone());
-    if !context.config.gateway {
-        let account = context.informers.service_accounts.get(pod::NAMESPACE, pod::NAME);
+pub fn start(Shared { client, informers, resources }: Shared<'_>, config: Config) {
+    let reader = informers.client.clone();
+    if !config.is_enabled {
+        let account = informers.of(&SERVICE_ACCOUNTS).get(pod::NAMESPACE, pod::NAME);
         if account.is_some_and(|account| is_managed(&account)) {
             let queue = Queue::default();
             queue.add(key_of(&Task::Installation));
@@ -62,20 +72,20 @@ pub(crate) fn start(context: &Context) {
         recorder: Recorder::start(client.clone(), GATEWAY, ""),
         client,
         reader,
-        namespaces: context.informers.namespaces.clone(),
+        namespaces: informers.of(&NAMESPACES),
         queue: Queue::default(),
         plan: Mutex::default(),
         informers: Mutex::default(),
         applied: Mutex::default(),
         warned: Mutex::default(),
-        acme_directory: context.config.acme_directory.clone(),
+        acme_directory: config.acme_directory,
         orders: Queue::default(),
         certificates: certificates::Certificates::new(),
     });
     let read = Kind::followed().chain([Kind::Secret, Kind::ConfigMap]).map(Kind::collection);
     let is_built_in = |collection: &Collection| !Kind::of(collection).is_some_and(Kind::is_custom);
-    let shared = read.chain(made()).filter(is_built_in).map(|one| (one.clone(), context.informers.of(&one)));
-    tokio::spawn(controller.run(shared.collect(), context.config.resources.clone()));
+    let shared = read.chain(made()).filter(is_built_in).map(|one| (one.clone(), informers.of(&one)));
+    tokio::spawn(controller.run(shared.collect(), resources));
 }
 
 async fn uninstall(client: Arc<dyn Client>, reader: Arc<dyn Client>) -> Outcome {

@@ -1,9 +1,10 @@
 //! The warnings of the gateway controller.
 
-use super::{config, run};
-use crate::Config;
-use crate::testing::Api;
+use crate::{Config, start};
 use serde_json::json;
+use skep_controllers::{Informers, Shared};
+use skep_memory_api::Api;
+use std::time::Duration;
 
 #[tokio::test(start_paused = true)]
 async fn a_failed_write_is_reported_unless_its_namespace_is_deleted() {
@@ -19,7 +20,13 @@ async fn a_failed_write_is_reported_unless_its_namespace_is_deleted() {
         let spec = json!({"gatewayClassName": "skep", "listeners": [listener]});
         api.put("gateways", json!({"metadata": {"name": name, "namespace": name}, "spec": spec}));
     }
-    run(&api, Config { gateway: true, ..config("gateway") }).await;
+    let informers = Informers::start(api.clone());
+    informers.synced().await;
+    let resources = tokio::sync::watch::channel(Vec::new()).1;
+    let config = Config { is_enabled: true, acme_directory: String::new() };
+    start(Shared { client: api.clone(), informers: &informers, resources }, config);
+    // The paused clock advances only while all tasks wait.
+    tokio::time::sleep(Duration::from_millis(1100)).await;
     let events = api.events(1).await;
     let failures = events.iter().filter(|event| event["reason"] == "ApplyFailed");
     assert_eq!(failures.map(|event| &event["metadata"]["namespace"]).collect::<Vec<_>>(), ["active"]);

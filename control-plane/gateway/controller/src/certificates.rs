@@ -5,7 +5,6 @@
 
 use super::Controller;
 use super::accounts::Accounts;
-use crate::runtime::{Key, Outcome};
 use anyhow::{Context as _, anyhow};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -14,6 +13,7 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use skep_acme::{Account, Certificate, Failure, Fault, Progress, Setback};
 use skep_client::{ClientExt as _, Reference, WriteOptions};
+use skep_controllers::{Key, Outcome};
 use skep_metrics::Exposition;
 use skep_object::well_known::GATEWAY_MANAGED;
 use skep_routes::control::{Order, is_managed};
