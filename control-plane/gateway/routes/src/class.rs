@@ -1,13 +1,14 @@
 //! The settings of an administrator: annotations of an IngressClass or a GatewayClass.
 
+use crate::input::{AnnotationMap, Input};
 use crate::inputs::{ACME, NGINX_PREFIX, OWN_PREFIX, UNRECORDED};
-use crate::json::{Fields, list};
+use crate::json::list;
 use crate::pod::{HSTS, HTTPS_REDIRECT, SHARED_ADDRESS, VERIFY_SERVERS};
 use crate::table::{Proxies, networks};
 use crate::{Name, Problem, pod, rate_limit};
 use http::HeaderName;
-use serde_json::Value;
 use skep_object::names::dns1123_subdomain;
+use skep_views::{Present, Text, views};
 
 /// The Secret with the certificate for hosts that have none.
 pub(crate) const DEFAULT_CERTIFICATE: &str = "gateway.skep.dev/default-certificate";
@@ -26,9 +27,20 @@ const PROXY_PROTOCOL: &str = "gateway.skep.dev/proxy-protocol";
 /// The words in the names of classes for an inner network.
 pub const INNER: &str = "admin corp int intern internal intranet lan local priv private tailscale vpn";
 
+views! {
+    /// The spec of an IngressClass or a GatewayClass.
+    pub(crate) struct ClassSpec {
+        ingress_controller: Text = "controller",
+        gateway_controller: Text = "controllerName",
+        parameters: Option<Present> = "parametersRef",
+    }
+}
+
+pub(crate) type ClassInput = Input<ClassSpec>;
+
 /// The annotations of a class.
 #[derive(Clone, Copy)]
-pub(crate) struct Class<'a>(pub(crate) &'a Value);
+pub(crate) struct Class<'a>(pub(crate) &'a AnnotationMap);
 
 fn secret(text: &str) -> Option<Name> {
     let (namespace, name) = text.trim().split_once('/')?;
@@ -44,26 +56,27 @@ pub fn has_word(name: &str, words: &str) -> bool {
 }
 
 /// Whether an IngressClass of the shared controller says nothing about its address, and is not Skep's own.
-pub(crate) fn is_undecided(name: &str, class: &Value) -> bool {
-    class["spec"]["controller"] == pod::CONTROLLER
+pub(crate) fn is_undecided(name: &str, class: &ClassInput) -> bool {
+    class.spec.ingress_controller == pod::CONTROLLER
         && name != pod::CLASS
-        && [pod::ADDRESS, SHARED_ADDRESS].iter().all(|key| class["annotations"].get(key).is_none())
+        && [pod::ADDRESS, SHARED_ADDRESS].iter().all(|key| !class.annotations.has(key))
 }
 
 /// Whether an IngressClass is kept from the shared address: it asks for its own, correctly or not, or it lacks the consent to the shared
 /// one. `earlier` is the record of the classes that had that address in 0.4.0, and keep it unless they look internal and admit everybody.
-pub(crate) fn is_separate(name: &str, class: &Value, earlier: &str) -> bool {
-    let annotations = &class["annotations"];
+pub(crate) fn is_separate(name: &str, class: &ClassInput, earlier: &str) -> bool {
+    let annotations = &class.annotations;
     if !is_undecided(name, class) {
-        let controller = &class["spec"]["controller"];
+        let controller = class.spec.ingress_controller.as_str();
         return controller == pod::SEPARATE_CONTROLLER
-            || annotations.get(pod::ADDRESS).is_some()
-            || controller == pod::CONTROLLER && annotations.text_or(SHARED_ADDRESS, "true") != "true";
+            || annotations.has(pod::ADDRESS)
+            || controller == pod::CONTROLLER
+                && annotations.get(SHARED_ADDRESS).is_some_and(|value| value != "true");
     }
-    let has_list = |kind: &&str| annotations.get(format!("{NGINX_PREFIX}{kind}-source-range")).is_some();
+    let has_list = |kind: &&str| annotations.has(&format!("{NGINX_PREFIX}{kind}-source-range"));
     match earlier {
         UNRECORDED => has_word(name, INNER) && !["allowlist", "whitelist"].iter().any(has_list),
-        _ => earlier.split_whitespace().all(|uid| class["uid"] != uid),
+        _ => earlier.split_whitespace().all(|uid| class.uid != uid),
     }
 }
 
@@ -97,13 +110,9 @@ fn is_default(key: &str) -> bool {
 }
 
 impl<'a> Class<'a> {
-    fn all(self) -> impl Iterator<Item = (&'a str, &'a str)> {
-        self.0.as_object().into_iter().flatten().filter_map(|(key, value)| Some((&**key, value.as_str()?)))
-    }
-
     /// The annotations that each Ingress of the class has, unless it sets them itself.
     pub(crate) fn defaults(self) -> impl Iterator<Item = (&'a str, &'a str)> {
-        self.all().filter(|(key, _)| is_default(key))
+        self.0.iter().filter(|(key, _)| is_default(key))
     }
 
     pub(crate) fn certificate(self) -> Option<Name> {
@@ -119,7 +128,7 @@ impl<'a> Class<'a> {
     }
 
     pub(crate) fn allows_external_names(self) -> bool {
-        self.0[EXTERNAL_NAMES] == "true"
+        self.0.is_true(EXTERNAL_NAMES)
     }
 
     /// The proxies that any of some classes trusts.
@@ -130,7 +139,7 @@ impl<'a> Class<'a> {
         (!trusted.is_empty()).then(|| Proxies {
             trusted,
             header: header.unwrap_or(HeaderName::from_static("x-forwarded-for")),
-            has_protocol: classes.iter().any(|class| class.0[PROXY_PROTOCOL] == "true"),
+            has_protocol: classes.iter().any(|class| class.0.is_true(PROXY_PROTOCOL)),
         })
     }
 
@@ -147,7 +156,7 @@ impl<'a> Class<'a> {
                 pod::ADDRESS,
             ];
             let fault = match key {
-                _ if is_for_proxies && self.0.get(TRUSTED_PROXIES).is_none() => {
+                _ if is_for_proxies && !self.0.has(TRUSTED_PROXIES) => {
                     format!("needs {TRUSTED_PROXIES}")
                 }
                 _ if !is_for_proxies && !is_for_ingresses => "is unknown on a GatewayClass".to_owned(),
@@ -159,6 +168,6 @@ impl<'a> Class<'a> {
                 format!("The annotation {key} {fault}; change or remove it"),
             ))
         };
-        self.all().filter(|(key, _)| key.starts_with(OWN_PREFIX)).filter_map(fault).collect()
+        self.0.iter().filter(|(key, _)| key.starts_with(OWN_PREFIX)).filter_map(fault).collect()
     }
 }

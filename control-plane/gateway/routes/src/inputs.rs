@@ -1,13 +1,17 @@
 //! The parts of objects that the plan depends on, kept as JSON text, which is a fraction of the size of a decoded tree.
 
 use crate::controllers::is_of_controller;
-use crate::json::Fields;
+use crate::gateway_api::{GrantSpec, Granted, Reference};
+use crate::input::{AnnotationMap, Input};
 use crate::problem::Problem;
-use crate::services::{Service, ServicePort, no_port};
+use crate::services::{Service, ServicePort, WantedPort, no_port};
 use crate::{Key, Kind, Name, pod};
-use serde_json::{Map, Value, json};
+use jiff::Timestamp;
+use serde_json::{Value, json};
 use skep_object::Object;
 use skep_object::well_known::INGRESS_CLASS;
+use skep_views::decode::Field;
+use skep_views::{Header, ObjectMeta, Present, Text, View, views};
 use std::collections::{BTreeMap, HashSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::rc::Rc;
@@ -23,49 +27,42 @@ pub(crate) const EARLIER_CLASSES: &str = "gateway.skep.dev/earlier-classes";
 /// Stands for that annotation while the Service is still that of 0.4.0.
 pub(crate) const UNRECORDED: &str = "*";
 /// The prefix of the annotations of ingress-nginx.
-pub(crate) const NGINX_PREFIX: &str = "nginx.ingress.kubernetes.io/";
+pub const NGINX_PREFIX: &str = "nginx.ingress.kubernetes.io/";
 /// The annotation of the IngressClass for Ingresses that name none.
-pub(crate) const DEFAULT_CLASS: &str = "ingressclass.kubernetes.io/is-default-class";
+pub const DEFAULT_CLASS: &str = "ingressclass.kubernetes.io/is-default-class";
+
+views! {
+    /// An object of any kind, of which an [`Input`] is made.
+    struct Source: View {
+        metadata: ObjectMeta = "metadata",
+        spec: Value = "spec",
+        addresses: Box<[Present]> = "status" / "loadBalancer" / "ingress",
+    }
+}
 
 fn reduce(kind: Kind, object: &Object) -> Box<str> {
-    let tree = if kind == Kind::Namespace { Value::Null } else { object.value() };
-    let (metadata, spec) = (&tree["metadata"], &tree["spec"]);
-    let mut reduced = match kind {
-        Kind::Namespace => json!(object.meta().labels),
-        Kind::Service => Service::reduce(&tree),
-        _ => json!({"created": metadata["creationTimestamp"], "spec": spec}),
+    let reduced = match kind {
+        Kind::Namespace => serde_json::to_string(&object.meta().labels),
+        Kind::Service => serde_json::to_string(&Service::reduce(object)),
+        _ => serde_json::to_string(&input_of(kind, object)),
     };
-    match kind {
-        Kind::Namespace | Kind::Service => return reduced.to_string().into(),
-        Kind::Gateway | Kind::IngressClass => reduced["uid"] = metadata["uid"].clone(),
-        Kind::Ingress => {
-            reduced["hasAddress"] = (!tree["status"]["loadBalancer"].items("ingress").is_empty()).into();
-        }
-        _ => {}
-    }
+    // All keys are strings, so this cannot fail.
+    reduced.unwrap_or_default().into()
+}
+
+fn input_of(kind: Kind, object: &Object) -> Input<Value> {
+    let Source { metadata, spec, addresses } = Source::decode(object);
     let is_read = |key: &str| {
         [OWN_PREFIX, NGINX_PREFIX, INGRESS_CLASS, DEFAULT_CLASS].iter().any(|read| key.starts_with(read))
             || kind == Kind::Ingress && is_of_controller(key)
     };
-    let annotations = metadata["annotations"].as_object().into_iter().flatten();
-    let annotations: Map<_, _> = annotations
-        .filter(|(key, _)| is_read(key))
-        .map(|(key, value)| (key.clone(), value.clone()))
-        .collect();
-    if !annotations.is_empty() {
-        reduced["annotations"] = annotations.into();
+    Input {
+        created: metadata.creation_timestamp.map_or(0, Timestamp::as_second),
+        uid: if matches!(kind, Kind::Gateway | Kind::IngressClass) { metadata.uid } else { Text::default() },
+        has_address: kind == Kind::Ingress && !addresses.is_empty(),
+        annotations: AnnotationMap::from_iter(metadata.annotations.iter().filter(|(key, _)| is_read(key))),
+        spec,
     }
-    reduced.to_string().into()
-}
-
-/// The creation time of an input, in seconds.
-pub(crate) fn created(input: &Value) -> i64 {
-    input.text("created").parse().map_or(0, jiff::Timestamp::as_second)
-}
-
-/// Whether an input asks for certificates by ACME.
-pub(crate) fn is_acme(input: &Value) -> bool {
-    input["annotations"][ACME] == "true"
 }
 
 /// Whether the host name of a rule or listener stands for one host.
@@ -90,9 +87,9 @@ impl Inputs {
         let mut has_changed = self.objects.get(key) != Some(&reduced);
         self.objects.insert(key.clone(), reduced);
         if *key == pod::service() {
-            let annotations = object.value()["metadata"]["annotations"].take();
-            let owners = annotations.text(OWNERS).to_owned();
-            annotations.text_or(EARLIER_CLASSES, UNRECORDED).clone_into(&mut self.earlier);
+            let annotations = Header::decode(object).metadata.annotations;
+            let owners = annotations.get(OWNERS).unwrap_or_default().to_owned();
+            annotations.get(EARLIER_CLASSES).unwrap_or(UNRECORDED).clone_into(&mut self.earlier);
             has_changed |= std::mem::replace(&mut self.owners, owners) != self.owners;
         }
         has_changed
@@ -108,8 +105,12 @@ impl Inputs {
         self.objects.get(key) == Some(&reduce(key.kind, object))
     }
 
-    pub(crate) fn get(&self, key: &Key) -> Option<Value> {
-        serde_json::from_str(self.objects.get(key)?).ok()
+    pub(crate) fn contains(&self, key: &Key) -> bool {
+        self.objects.contains_key(key)
+    }
+
+    pub(crate) fn get<S: Field + Default>(&self, key: &Key) -> Option<Input<S>> {
+        Input::decode(self.objects.get(key)?)
     }
 
     fn texts<'a>(
@@ -133,16 +134,25 @@ impl Inputs {
     }
 
     /// The inputs of a kind, in one namespace or in all: the oldest first, and then by name.
-    pub(crate) fn all(&self, kind: Kind, namespace: Option<&str>) -> Vec<(Name, Value)> {
+    pub(crate) fn all<S: Field + Default>(
+        &self,
+        kind: Kind,
+        namespace: Option<&str>,
+    ) -> Vec<(Name, Input<S>)> {
         self.mentioning(kind, namespace, "")
     }
 
     /// Those of [`Inputs::all`] that have a text, and so perhaps a name. To search is much quicker than to parse.
-    pub(crate) fn mentioning(&self, kind: Kind, namespace: Option<&str>, text: &str) -> Vec<(Name, Value)> {
-        let read = |(key, input): (&Key, &str)| Some((key.name.clone(), serde_json::from_str(input).ok()?));
+    pub(crate) fn mentioning<S: Field + Default>(
+        &self,
+        kind: Kind,
+        namespace: Option<&str>,
+        text: &str,
+    ) -> Vec<(Name, Input<S>)> {
+        let read = |(key, input): (&Key, &str)| Some((key.name.clone(), Input::<S>::decode(input)?));
         let found = self.texts(kind, namespace).filter(|(_, input)| input.contains(text));
         let mut all: Vec<_> = found.filter_map(read).collect();
-        all.sort_by_cached_key(|(_, input)| created(input));
+        all.sort_by_key(|(_, input)| input.created);
         all
     }
 
@@ -206,17 +216,26 @@ impl<'a> Reader<'a> {
     }
 
     /// The inputs of a namespace that may have a name as one of their values.
-    pub(crate) fn naming(&mut self, kind: Kind, namespace: &str, name: &str) -> Vec<(Name, Value)> {
+    pub(crate) fn naming<S: Field + Default>(
+        &mut self,
+        kind: Kind,
+        namespace: &str,
+        name: &str,
+    ) -> Vec<(Name, Input<S>)> {
         self.note(&kind.key(namespace, ""));
         self.inputs.mentioning(kind, Some(namespace), &format!("{name}\""))
     }
 
     /// The TLSOptions or IngressRoutes of all namespaces and both groups whose name and text fit.
-    pub(crate) fn anywhere(&mut self, kind: Kind, fits: impl Fn(&Name, &str) -> bool) -> Vec<(Value, Name)> {
+    pub(crate) fn anywhere<S: Field + Default>(
+        &mut self,
+        kind: Kind,
+        fits: impl Fn(&Name, &str) -> bool,
+    ) -> Vec<(Input<S>, Name)> {
         self.note(&kind.key("", ""));
         let all = kind.in_both_groups().into_iter().flat_map(|kind| self.inputs.texts(kind, None));
         let found = all.filter(|(key, text)| fits(&key.name, text));
-        found.filter_map(|(key, text)| Some((serde_json::from_str(text).ok()?, key.name.clone()))).collect()
+        found.filter_map(|(key, text)| Some((Input::decode(text)?, key.name.clone()))).collect()
     }
 
     pub(crate) fn labels(&mut self, namespace: &str) -> BTreeMap<Box<str>, Box<str>> {
@@ -225,7 +244,7 @@ impl<'a> Reader<'a> {
         self.inputs.objects.get(&key).and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
     }
 
-    pub(crate) fn get(&mut self, kind: Kind, name: &Name) -> Option<Value> {
+    pub(crate) fn get<S: Field + Default>(&mut self, kind: Kind, name: &Name) -> Option<Input<S>> {
         let key = Key { kind, name: name.clone() };
         self.note(&key);
         self.inputs.get(&key)
@@ -236,11 +255,11 @@ impl<'a> Reader<'a> {
         self.services.entry(name.clone()).or_insert_with(|| self.inputs.service(name).map(Rc::new)).clone()
     }
 
-    /// The first port of a Service with endpoints that fits.
+    /// The port with a number, of a Service with endpoints.
     pub(crate) fn port(
         &mut self,
         name: &Name,
-        wanted: &Value,
+        number: Option<u16>,
         protocol: &str,
     ) -> Result<ServicePort, Problem> {
         let service = self.service(name)?;
@@ -250,30 +269,31 @@ impl<'a> Reader<'a> {
                 format!("The Service {name} is an ExternalName; use one with EndpointSlices"),
             ));
         }
-        service.port(wanted, protocol).cloned().ok_or_else(|| no_port(name, wanted, protocol))
+        let port = number.and_then(|number| service.port(WantedPort::Number(number), protocol));
+        port.cloned().ok_or_else(|| no_port(name, json!(number), protocol))
     }
 
     /// The object that a reference of Gateway API names. It must be of the given kind, or else the problem has the given reason.
     pub(crate) fn resolve(
         &mut self,
         from: &Key,
-        reference: &Value,
+        reference: &Reference,
         kind: Kind,
         reason: &'static str,
     ) -> Result<Name, Problem> {
-        let (group, named) = (reference.text("group"), reference.text_or("kind", kind.name()));
+        let (group, named) = (reference.group(), reference.kind.as_deref().unwrap_or(kind.name()));
         if (group, named) != (kind.group(), kind.name()) {
             let message =
                 format!("The kind {named} in the group {group:?} is not supported; use a {}", kind.name());
             return Err(Problem::new(reason, message));
         }
-        let to = Name::new(reference.text_or("namespace", &from.name.namespace), reference.text("name"));
-        let is =
-            |entry: &Value, kind: Kind| entry.text("group") == kind.group() && entry["kind"] == kind.name();
-        let is_from = |entry: &Value| is(entry, from.kind) && entry["namespace"] == *from.name.namespace;
-        let is_to = |entry: &Value| is(entry, kind) && entry.text_or("name", &to.name) == &*to.name;
-        let grants = |(_, grant): &(Name, Value)| {
-            grant["spec"].items("from").iter().any(is_from) && grant["spec"].items("to").iter().any(is_to)
+        let to = Name::new(reference.namespace.as_deref().unwrap_or(&from.name.namespace), &reference.name);
+        let is = |entry: &Granted, kind: Kind| entry.group == kind.group() && entry.kind == kind.name();
+        let is_from = |entry: &Granted| is(entry, from.kind) && entry.namespace == *from.name.namespace;
+        let is_to =
+            |entry: &Granted| is(entry, kind) && entry.name.as_ref().is_none_or(|name| *name == *to.name);
+        let grants = |(_, grant): &(Name, Input<GrantSpec>)| {
+            grant.spec.from.iter().any(is_from) && grant.spec.to.iter().any(is_to)
         };
         if to.namespace == from.name.namespace
             || self.naming(Kind::ReferenceGrant, &to.namespace, &from.name.namespace).iter().any(grants)

@@ -1,36 +1,19 @@
-//! Reading the JSON of objects that the API server has validated. What is missing or of another type is empty.
+//! Helpers for lists, in texts and in the trees that the controller edits.
 
 use serde_json::Value;
+use skep_views::Text;
 
-pub(crate) trait Fields {
-    fn text_or<'a>(&'a self, key: &str, default: &'a str) -> &'a str;
-    fn items(&self, key: &str) -> &[Value];
-    fn number<T: TryFrom<u64>>(&self, key: &str) -> Option<T>;
-
-    fn text(&self, key: &str) -> &str {
-        self.text_or(key, "")
-    }
-
-    fn texts(&self, key: &str) -> Vec<&str> {
-        self.items(key).iter().filter_map(Value::as_str).collect()
-    }
+/// The items of a JSON list; none for another value.
+pub(crate) fn items(list: &Value) -> &[Value] {
+    list.as_array().map_or(&[], Vec::as_slice)
 }
 
-impl Fields for Value {
-    fn text_or<'a>(&'a self, key: &str, default: &'a str) -> &'a str {
-        self[key].as_str().unwrap_or(default)
-    }
-
-    fn items(&self, key: &str) -> &[Value] {
-        self[key].as_array().map_or(&[], Vec::as_slice)
-    }
-
-    fn number<T: TryFrom<u64>>(&self, key: &str) -> Option<T> {
-        self[key].as_u64()?.try_into().ok()
-    }
+/// The strings of a list in a view.
+pub(crate) fn texts(list: &[Text]) -> Vec<&str> {
+    list.iter().map(Text::as_str).collect()
 }
 
 /// The items of a text with commas.
-pub(crate) fn list(text: &str) -> impl Iterator<Item = &str> {
+pub fn list(text: &str) -> impl Iterator<Item = &str> {
     text.split(',').map(str::trim).filter(|item| !item.is_empty())
 }

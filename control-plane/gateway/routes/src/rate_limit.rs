@@ -1,17 +1,17 @@
 //! Skep's annotations for rate limits, on routes and Ingresses.
 
+use crate::input::AnnotationMap;
 use crate::table::{Filter, RateLimit};
 use http::StatusCode;
-use serde_json::Value;
 
 /// The annotations, and whether each client has its own bucket. A client above its own limit must not use up the limit of all.
 pub(crate) const ANNOTATIONS: [(&str, bool); 2] =
     [("gateway.skep.dev/rate-limit", true), ("gateway.skep.dev/total-rate-limit", false)];
 
-/// The filters that the annotations of an input ask for.
-pub(crate) fn filters(input: &Value) -> Result<Vec<Filter>, String> {
+/// The filters that some annotations ask for.
+pub(crate) fn filters(annotations: &AnnotationMap) -> Result<Vec<Filter>, String> {
     let filter = |(key, is_per_client): (&str, bool)| {
-        let text = input["annotations"][key].as_str()?;
+        let text = annotations.get(key)?;
         let error =
             || format!("the annotation {key} is {text:?}; write it like \"10/s\" or \"600/m burst=50\"");
         Some(parse(text, is_per_client).map(Filter::RateLimit).ok_or_else(error))

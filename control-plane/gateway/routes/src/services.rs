@@ -1,11 +1,15 @@
 //! Services as backends.
 
 use crate::controllers::is_of_controller;
-use crate::json::{Fields, list};
+use crate::json::list;
 use crate::table::Upstream;
 use crate::{Name, Problem};
 use serde_json::{Value, json};
+use skep_object::Object;
+use skep_views::service::{Port, ServiceSpec, TargetPort};
+use skep_views::{TextMap, View, views};
 use std::collections::BTreeMap;
+use std::fmt;
 
 /// The annotation of a Service with the namespaces whose Ingresses may send requests to it, or `*`.
 pub(crate) const SHARE_SERVICE: &str = "gateway.skep.dev/share-with";
@@ -15,6 +19,36 @@ const KEEP_UNREACHABLE: (&str, &str) = ("skep.dev/unreachable-nodes", "keep");
 
 /// Traefik reads annotations of Services as well as of Ingresses.
 pub(crate) const TRAEFIK_PREFIX: &str = "traefik.ingress.kubernetes.io/";
+
+views! {
+    /// A Service with all its annotations, which the shared view lacks.
+    struct Annotated: View {
+        annotations: TextMap = "metadata" / "annotations",
+        spec: ServiceSpec = "spec",
+    }
+}
+
+/// How a backend names a port of its Service.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum WantedPort<'a> {
+    Name(&'a str),
+    Number(u16),
+}
+
+impl WantedPort<'_> {
+    pub(crate) fn number(self) -> Option<u16> {
+        if let WantedPort::Number(number) = self { Some(number) } else { None }
+    }
+}
+
+impl fmt::Display for WantedPort<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            WantedPort::Name(name) => write!(f, "{name:?}"),
+            WantedPort::Number(number) => write!(f, "{number}"),
+        }
+    }
+}
 
 /// What the plan knows of a Service.
 pub(crate) struct Service {
@@ -50,28 +84,31 @@ impl ServicePort {
 
 impl Service {
     /// The form in which a Service is kept.
-    pub(crate) fn reduce(tree: &Value) -> Value {
-        let port = |port: &Value| {
-            let target = port.number::<u16>("targetPort");
+    pub(crate) fn reduce(object: &Object) -> Value {
+        let Annotated { annotations: all, spec } = Annotated::decode(object);
+        let port = |port: &Port| {
+            let target = match port.target_port {
+                Some(TargetPort::Number(number)) => u16::try_from(number).ok(),
+                _ => None,
+            };
             json!([
-                port.text("name"),
-                port["port"],
+                port.name,
+                port.port,
                 target,
-                port.text_or("protocol", "TCP"),
-                port.text("appProtocol")
+                port.protocol(),
+                port.app_protocol.as_deref().unwrap_or_default()
             ])
         };
-        let (spec, shares) = (&tree["spec"], tree["metadata"]["annotations"].text(SHARE_SERVICE));
-        let external_name = (spec["type"] == "ExternalName").then(|| spec.text("externalName"));
+        let shares = all.get(SHARE_SERVICE).unwrap_or_default();
+        let external_name = (spec.kind == "ExternalName").then_some(&spec.external_name);
         // Some of Google's annotations are for the Service's own load balancer.
         let is_read = |key: &str| {
             is_of_controller(key) && !key.starts_with("networking.gke.io/")
                 || key.ends_with("cloud.google.com/backend-config")
         };
-        let all = tree["metadata"]["annotations"].as_object().into_iter().flatten();
-        let annotations: BTreeMap<_, _> = all.filter(|(key, _)| is_read(key)).collect();
-        let keeps_unreachable = tree["metadata"]["annotations"][KEEP_UNREACHABLE.0] == KEEP_UNREACHABLE.1;
-        let ports: Value = spec.items("ports").iter().map(port).collect();
+        let annotations: BTreeMap<_, _> = all.iter().filter(|(key, _)| is_read(key)).collect();
+        let keeps_unreachable = all.get(KEEP_UNREACHABLE.0) == Some(KEEP_UNREACHABLE.1);
+        let ports: Value = spec.ports.iter().map(port).collect();
         json!([ports, external_name, shares, annotations, keeps_unreachable])
     }
 
@@ -96,16 +133,17 @@ impl Service {
     }
 
     /// The first port with a name or a number.
-    pub(crate) fn port(&self, wanted: &Value, protocol: &str) -> Option<&ServicePort> {
-        self.ports
-            .iter()
-            .find(|port| port.protocol == protocol && (*wanted == port.number || *wanted == port.name))
+    pub(crate) fn port(&self, wanted: WantedPort, protocol: &str) -> Option<&ServicePort> {
+        self.ports.iter().find(|port| {
+            port.protocol == protocol
+                && [WantedPort::Number(port.number), WantedPort::Name(&port.name)].contains(&wanted)
+        })
     }
 
     /// The same for an Ingress, for which ingress-nginx also accepts the number of a `targetPort`.
-    pub(crate) fn port_or_target(&self, wanted: &Value) -> Option<&ServicePort> {
+    pub(crate) fn port_or_target(&self, wanted: WantedPort) -> Option<&ServicePort> {
         let is_target = |port: &&ServicePort| {
-            port.protocol == "TCP" && port.target.is_some_and(|target| *wanted == target)
+            port.protocol == "TCP" && port.target.is_some_and(|target| wanted == WantedPort::Number(target))
         };
         self.port(wanted, "TCP").or_else(|| self.ports.iter().find(is_target))
     }
@@ -115,7 +153,7 @@ impl Service {
     }
 }
 
-pub(crate) fn no_port(service: &Name, wanted: &Value, protocol: &str) -> Problem {
+pub(crate) fn no_port(service: &Name, wanted: impl fmt::Display, protocol: &str) -> Problem {
     Problem::new(
         "BackendNotFound",
         format!("The Service {service} has no {protocol} port {wanted}; name one of its ports"),

@@ -1,16 +1,29 @@
 //! The Services at whose addresses Ingresses are served.
 
 use super::{Cluster, Objects, services};
-use crate::class;
+use crate::class::{self, ClassInput};
 use crate::ingresses::entrances::{class_of, recorded, service};
-use crate::json::{Fields, list};
+use crate::json::list;
 use crate::{Kind, Plan, Problem, pod};
 use serde_json::{Value, json};
 use skep_object::names::{dns1035_label, dns1123_subdomain};
 use skep_pools::POOLS_ONLY;
 use skep_views::collections::SERVICES;
+use skep_views::{Text, View, views};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::net::IpAddr;
+
+views! {
+    /// Which load balancer a Service asks for.
+    struct Balanced: View {
+        spec: BalancedSpec = "spec",
+    }
+
+    struct BalancedSpec {
+        kind: Text = "type",
+        class: Text = "loadBalancerClass",
+    }
+}
 
 fn tree(pod_port: u16, is_balanced: bool) -> Value {
     let [http, https] = pod::ingress_ports(pod_port);
@@ -29,11 +42,11 @@ fn tree(pod_port: u16, is_balanced: bool) -> Value {
 }
 
 /// Why a class that must not have the shared address gets no Service either.
-fn refusal(name: &str, class: &Value) -> Option<String> {
-    if class["spec"]["controller"] != pod::SEPARATE_CONTROLLER {
+fn refusal(name: &str, class: &ClassInput) -> Option<String> {
+    if class.spec.ingress_controller != pod::SEPARATE_CONTROLLER {
         let (controller, key) = (pod::SEPARATE_CONTROLLER, pod::ADDRESS);
         let shared = pod::SHARED_ADDRESS;
-        return Some(match class["annotations"].get(key) {
+        return Some(match class.annotations.get(key) {
             Some(_) => {
                 format!("create it again with the controller {controller}, or replace {key} by {shared}=true")
             }
@@ -48,8 +61,8 @@ fn refusal(name: &str, class: &Value) -> Option<String> {
 }
 
 /// The annotations by which the Service of a class requests its address.
-fn request(class: &Value) -> Option<Value> {
-    let text = class["annotations"].text(pod::ADDRESS).trim();
+fn request(class: &ClassInput) -> Option<Value> {
+    let text = class.annotations.text(pod::ADDRESS).trim();
     let addresses: Result<Vec<IpAddr>, _> = list(text).map(str::parse).collect();
     let is_numeric = text.bytes().all(|byte| byte == b'.' || byte.is_ascii_digit());
     let addresses = match addresses.as_deref() {
@@ -63,13 +76,13 @@ fn request(class: &Value) -> Option<Value> {
 
 /// The mistake in an IngressClass for which its Ingresses have no address.
 pub(super) fn problem(plan: &Plan, name: &str, cluster: &dyn Cluster) -> Option<Problem> {
-    let input = plan.inputs.get(&Kind::IngressClass.key("", name))?;
-    let controller = input["spec"].text("controller");
+    let input: ClassInput = plan.inputs.get(&Kind::IngressClass.key("", name))?;
+    let controller = input.spec.ingress_controller.as_str();
     let remedy = if class::is_separate(name, &input, &plan.inputs.earlier) {
         // An administrator may have given the Service to another load balancer, which an update cannot undo.
         let own = service(Some(name));
-        let spec = cluster.get(&SERVICES, &own).map(|one| one.value()["spec"].take()).unwrap_or_default();
-        let is_given = spec["type"] == "LoadBalancer" && spec["loadBalancerClass"] != POOLS_ONLY;
+        let spec = cluster.get(&SERVICES, &own).map(|one| Balanced::decode(&one).spec).unwrap_or_default();
+        let is_given = spec.kind == "LoadBalancer" && spec.class != POOLS_ONLY;
         refusal(name, &input).or_else(|| match (request(&input), is_given) {
             (None, false) => Some(format!(
                 "set its annotation {} to an AddressPool, or to an address in one",

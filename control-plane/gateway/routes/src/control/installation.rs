@@ -3,11 +3,11 @@
 use super::{Cluster, Objects, RBAC, entrances, pods, roles};
 use crate::gateways::gateway::port_name;
 use crate::inputs::{DEFAULT_CLASS, EARLIER_CLASSES, OWNERS};
-use crate::json::Fields;
 use crate::{Kind, Name, Plan, class, pod};
 use serde_json::{Value, json};
 use skep_object::well_known::GATEWAY_IMAGE;
 use skep_views::collections::{CONFIG_MAPS, DAEMON_SETS, SERVICE_ACCOUNTS, SERVICES};
+use skep_views::{Service, View};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The ports in the pods that the Gateways of one namespace can have.
@@ -29,7 +29,7 @@ pub(super) fn objects(plan: &Plan, cluster: &dyn Cluster) -> Objects {
     let gateway_class = json!({"spec": {"controllerName": pod::CONTROLLER}});
     for (kind, tree) in [(Kind::IngressClass, ingress_class), (Kind::GatewayClass, gateway_class)] {
         let key = kind.key("", pod::CLASS);
-        if plan.inputs.get(&key).is_none() {
+        if !plan.inputs.contains(&key) {
             objects.want(kind.collection(), kind.name(), &key.name, tree);
         }
     }
@@ -68,10 +68,10 @@ fn daemon_set() -> Value {
 /// The headless Service of the gateway pods, whose ports record which port in the pods belongs to which port of a Gateway. An
 /// annotation records who has the hosts that several namespaces claim.
 fn pod_service(plan: &Plan, cluster: &dyn Cluster) -> Value {
-    let existing = cluster.get(&SERVICES, &pods()).map(|service| service.value()).unwrap_or_default();
-    let recorded = existing["spec"].items("ports").iter();
+    let existing = cluster.get(&SERVICES, &pods());
+    let recorded = existing.iter().flat_map(|service| Service::decode(service).spec.ports);
     let mut ports: BTreeMap<u16, String> =
-        recorded.filter_map(|port| Some((port.number("port")?, port.text("name").to_owned()))).collect();
+        recorded.filter_map(|port| Some((port.number()?, port.name.to_string()))).collect();
     ports.retain(|number, _| pod::GATEWAY_PORTS.contains(number));
     // New ports follow the last one, so that one that has just become free gets no traffic of its former Gateway.
     let next = ports.last_key_value().map_or(pod::GATEWAY_PORTS.start, |(number, _)| number + 1);
@@ -93,22 +93,23 @@ fn pod_service(plan: &Plan, cluster: &dyn Cluster) -> Value {
     ports.extend(free.filter(|number| !taken.contains(number)).zip(needed));
     ports.insert(pod::ADMIN_PORT, "admin".to_owned());
 
-    let port = |(number, name)| json!({"name": name, "protocol": "TCP", "port": number});
-    let mut service = json!({"spec": {
-        "clusterIP": "None", "ipFamilyPolicy": "PreferDualStack", "selector": {pod::LABEL: pod::NAME},
-        "ports": ports.into_iter().map(port).collect::<Vec<_>>(),
-    }});
     let mut owners = String::new();
     for (host, namespace) in &plan.ingresses.owners {
         if owners.len() < MAX_OWNERS {
             owners.extend([&**host, "=", namespace, " "]);
         }
     }
-    service["metadata"]["annotations"][OWNERS] = owners.into();
-    service["metadata"]["annotations"][EARLIER_CLASSES] = earlier_classes(plan).into();
+    let port = |(number, name)| json!({"name": name, "protocol": "TCP", "port": number});
+    let mut service = json!({
+        "metadata": {"annotations": {OWNERS: owners, EARLIER_CLASSES: earlier_classes(plan)}},
+        "spec": {
+            "clusterIP": "None", "ipFamilyPolicy": "PreferDualStack", "selector": {pod::LABEL: pod::NAME},
+            "ports": ports.into_iter().map(port).collect::<Vec<_>>(),
+        },
+    });
     // An allocation that starts from an outdated record must fail.
-    if let Some(version) = existing["metadata"].get("resourceVersion") {
-        service["metadata"]["resourceVersion"] = version.clone();
+    if let Some(revision) = existing.map(|service| service.revision()).filter(|revision| *revision > 0) {
+        service["metadata"]["resourceVersion"] = revision.to_string().into();
     }
     service
 }
@@ -122,7 +123,7 @@ fn earlier_classes(plan: &Plan) -> String {
     classes.retain(|(Name { name, .. }, input)| {
         class::is_undecided(name, input) && !class::is_separate(name, input, &plan.inputs.earlier)
     });
-    Vec::from_iter(classes.iter().map(|(_, input)| input.text("uid"))).join(" ")
+    Vec::from_iter(classes.iter().map(|(_, input)| input.uid.as_str())).join(" ")
 }
 
 /// The Role for the Secrets and ConfigMaps that the plan needs from a namespace.

@@ -2,24 +2,23 @@
 
 use super::Cluster;
 use crate::ingresses::Purpose;
-use crate::json::Fields;
 use crate::table::AUTHORITY_KEYS;
 use crate::{Key, Kind, Name, Plan, Problem, class, users};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use serde_json::Value;
 use skep_tls::{Authorities, Pair, Revocations};
+use skep_views::{ConfigMap, Secret, TextMap, View};
 use std::collections::BTreeMap;
 
-fn decoded(data: &Value, key: &str) -> Vec<u8> {
-    STANDARD.decode(data.text(key)).unwrap_or_default()
+fn decoded(data: &TextMap, key: &str) -> Vec<u8> {
+    STANDARD.decode(data.get(key).unwrap_or_default()).unwrap_or_default()
 }
 
-fn data(cluster: &dyn Cluster, kind: Kind, name: &Name) -> Option<Value> {
-    cluster.get(&kind.collection(), name).map(|object| object.value()["data"].take())
+fn secret(cluster: &dyn Cluster, name: &Name) -> Option<Secret> {
+    cluster.get(&Kind::Secret.collection(), name).map(|object| Secret::decode(&object))
 }
 
-fn pair(data: &Value) -> Result<Pair, &'static str> {
+fn pair(data: &TextMap) -> Result<Pair, &'static str> {
     Pair::from_pem(&decoded(data, "tls.crt"), &decoded(data, "tls.key"))
 }
 
@@ -38,23 +37,24 @@ pub(super) fn check(
     name: &Name,
     reason: &'static str,
 ) -> Result<(), Problem> {
-    let outcome = match data(cluster, kind, name) {
+    let outcome = match cluster.get(&kind.collection(), name) {
         None => Err("does not exist"),
-        Some(data) if kind == Kind::Secret => pair(&data).map(drop),
-        Some(data) => authorities(data.text("ca.crt").as_bytes()),
+        Some(object) if kind == Kind::Secret => pair(&Secret::decode(&object).data).map(drop),
+        Some(object) => {
+            authorities(ConfigMap::decode(&object).data.get("ca.crt").unwrap_or_default().as_bytes())
+        }
     };
     outcome.map_err(|fault| Problem::new(reason, format!("The {} {name} {fault}", kind.name())))
 }
 
 /// What is wrong with a Secret of an Ingress or an IngressClass.
 pub(super) fn problem(cluster: &dyn Cluster, name: &Name, purpose: Purpose) -> Option<Problem> {
-    let Some(mut secret) = cluster.get(&Kind::Secret.collection(), name).map(|object| object.value()) else {
+    let Some(Secret { kind, data, .. }) = secret(cluster, name) else {
         return Some(Problem::new(
             "SecretNotFound",
             format!("The Secret {name} does not exist; create it or correct the name"),
         ));
     };
-    let data = secret["data"].take();
     let fault = match purpose {
         Purpose::Identity if data.get("tls.crt").is_none() => None,
         Purpose::Certificate | Purpose::Identity => pair(&data).err(),
@@ -69,10 +69,9 @@ pub(super) fn problem(cluster: &dyn Cluster, name: &Name, purpose: Purpose) -> O
             authorities(&decoded(&data, key.unwrap_or_default())).err()
         }
         Purpose::Users => {
-            let keys = data.as_object().into_iter().flat_map(|all| all.keys());
-            let texts =
-                keys.map(|key| (key.clone(), String::from_utf8_lossy(&decoded(&data, key)).into_owned()));
-            users::fault(secret.text("type"), &texts.collect())
+            let text =
+                |value| String::from_utf8_lossy(&STANDARD.decode(value).unwrap_or_default()).into_owned();
+            users::fault(&kind, &data.iter().map(|(key, value)| (key.to_owned(), text(value))).collect())
         }
         Purpose::UserMap => None,
     };
@@ -93,8 +92,7 @@ impl Plan {
             let own = port.listener(host).into_iter().flat_map(|listener| &listener.certificates);
             // One that is missing or unusable is reported already.
             !own.chain(&port.certificates).any(|name| {
-                let pair =
-                    pairs.entry(name).or_insert_with(|| pair(&data(cluster, Kind::Secret, name)?).ok());
+                let pair = pairs.entry(name).or_insert_with(|| pair(&secret(cluster, name)?.data).ok());
                 ordered.contains(name)
                     || pair
                         .as_ref()

@@ -4,7 +4,6 @@
 use super::{Cluster, MANAGED, Objects, SERVICE_NAME, is_managed, pods, slices};
 use crate::gateways::gateway::{Gateway, Listener, Protocol};
 use crate::ingresses::entrances;
-use crate::json::Fields;
 use crate::table::Upstream;
 use crate::{GATEWAY_API, Kind, Name, Plan};
 use serde_json::{Value, json};
@@ -12,11 +11,22 @@ use skep_object::Object;
 use skep_object::names::dns1035_label;
 use skep_object::selector::is_label_value;
 use skep_views::collections::{ENDPOINT_SLICES, SERVICES};
+use skep_views::service::Port;
+use skep_views::{Text, View, views};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 /// The label with the uid of the Gateway.
 const GATEWAY: &str = "gateway.skep.dev/gateway";
+
+views! {
+    /// An EndpointSlice whose endpoints are copied with all their fields.
+    struct Original: View {
+        address_type: Text = "addressType",
+        endpoints: Box<[Value]> = "endpoints",
+        ports: Box<[Port]> = "ports",
+    }
+}
 
 /// One Service of a Gateway.
 pub(super) struct Service<'a> {
@@ -125,10 +135,11 @@ fn tree(service: &Service, gateway: &Gateway, mut metadata: Value, is_shared: bo
         let addresses: Vec<String> = gateway.addresses.iter().map(IpAddr::to_string).collect();
         metadata["annotations"]["metallb.io/loadBalancerIPs"] = addresses.join(",").into();
     }
-    for field in ["labels", "annotations"] {
-        for (key, value) in gateway.infrastructure[field].as_object().into_iter().flatten() {
+    let own = &gateway.infrastructure;
+    for (field, entries) in [("labels", &own.labels), ("annotations", &own.annotations)] {
+        for (key, value) in entries.iter() {
             if metadata[field].get(key).is_none() {
-                metadata[field][key] = value.clone();
+                metadata[field][key] = value.into();
             }
         }
     }
@@ -148,7 +159,7 @@ fn tree(service: &Service, gateway: &Gateway, mut metadata: Value, is_shared: bo
 
 /// The EndpointSlices of a Service without their metadata, by the suffixes of their names.
 fn copies(plan: &Plan, gateway: &Name, service: &Service, cluster: &dyn Cluster) -> BTreeMap<String, Value> {
-    let copy = |source: &Value, ports: Vec<Value>| json!({"addressType": source["addressType"], "endpoints": source.items("endpoints"), "ports": ports});
+    let copy = |source: &Original, ports: Vec<Value>| json!({"addressType": source.address_type, "endpoints": source.endpoints, "ports": ports});
     let port = |name: &str, listener: &Listener, number: u16| json!({"name": name, "protocol": protocol(listener), "port": number});
     let mut copies = BTreeMap::new();
     if service.is_proxied {
@@ -157,7 +168,10 @@ fn copies(plan: &Plan, gateway: &Name, service: &Service, cluster: &dyn Cluster)
             .iter()
             .filter_map(|(name, (_, listener))| Some(port(name, listener, listener.pod_port?)));
         for source in slices(cluster, &pods()) {
-            copies.insert(source.meta().uid.to_string(), copy(&source.value(), ports.clone().collect()));
+            copies.insert(
+                source.meta().uid.to_string(),
+                copy(&Original::decode(&source), ports.clone().collect()),
+            );
         }
         return copies;
     }
@@ -165,11 +179,11 @@ fn copies(plan: &Plan, gateway: &Name, service: &Service, cluster: &dyn Cluster)
         for backend in backends(plan, gateway, *at) {
             // Copies of copies could form a cycle that grows without end.
             for source in slices(cluster, &backend.service).into_iter().filter(|source| !is_managed(source)) {
-                let tree = source.value();
-                let target = tree.items("ports").iter().find(|port| port.text("name") == &*backend.port);
-                if let Some(number) = target.and_then(|port| port.number("port")) {
+                let slice = Original::decode(&source);
+                let target = slice.ports.iter().find(|port| port.name == *backend.port);
+                if let Some(number) = target.and_then(Port::number) {
                     let suffix = format!("{name}-{number}-{}", source.meta().uid);
-                    copies.insert(suffix, copy(&tree, vec![port(name, listener, number)]));
+                    copies.insert(suffix, copy(&slice, vec![port(name, listener, number)]));
                 }
             }
         }

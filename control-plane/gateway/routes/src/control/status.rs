@@ -2,12 +2,13 @@
 
 use super::installation::MAX_PORTS;
 use super::{Cluster, addresses, entrances, has_ready_pod, orders, pods, released, secrets, services};
-use crate::class::Class;
-use crate::gateways::gateway::{Gateway, Listener, Protocol, class_refusal};
+use crate::class::{Class, ClassInput};
+use crate::gateway_api::PolicySpec;
+use crate::gateways::gateway::{Gateway, Listener, Protocol, parameters_refusal};
 use crate::gateways::policy;
 use crate::gateways::route::intersect;
 use crate::ingresses::Purpose;
-use crate::json::Fields;
+use crate::json::items;
 use crate::table::Mode;
 use crate::{GATEWAY_API, Key, Kind, Name, Plan, Problem, pod};
 use jiff::Timestamp;
@@ -68,10 +69,10 @@ impl Plan {
             Kind::Ingress if self.ingresses.verdict(key).is_none() => return released(object),
             Kind::Gateway | Kind::ListenerSet if self.gateways.of(key).is_none() => return released(object),
             Kind::Ingress => writer.ingress(&mut status),
-            Kind::GatewayClass => writer.class(&tree, &mut status),
+            Kind::GatewayClass => writer.class(&mut status),
             Kind::Gateway => writer.gateway(&mut status),
             Kind::ListenerSet => writer.set(&mut status),
-            Kind::BackendTlsPolicy => writer.policy(&tree, &mut status),
+            Kind::BackendTlsPolicy => writer.policy(&mut status),
             _ => writer.route(&tree, &mut status),
         }?;
         (status != old).then(|| {
@@ -101,12 +102,12 @@ impl Plan {
         match key.kind {
             Kind::Ingress => warnings.extend(self.secret_problems(key, cluster)),
             Kind::IngressClass | Kind::GatewayClass => {
-                let input = self.inputs.get(key).unwrap_or_default();
-                let spec = &input["spec"];
-                if pod::is_ingress_controller(spec.text("controller"))
-                    || spec["controllerName"] == pod::CONTROLLER
+                let input: ClassInput = self.inputs.get(key).unwrap_or_default();
+                let spec = &input.spec;
+                if pod::is_ingress_controller(&spec.ingress_controller)
+                    || spec.gateway_controller == pod::CONTROLLER
                 {
-                    let class = Class(&input["annotations"]);
+                    let class = Class(&input.annotations);
                     warnings.extend(class.problems(key.kind == Kind::IngressClass));
                     warnings.extend(
                         class
@@ -151,8 +152,8 @@ impl Writer<'_> {
         let is_new = |entry: &Value| new.iter().any(|condition| entry["type"] == condition.kind);
         let mut tree = json!({"status": {"conditions": holder["conditions"].take()}});
         new.iter().for_each(|condition| conditions::set(&mut tree, condition, self.now));
-        let mut all = tree["status"].items("conditions").to_vec();
-        all.retain(|entry| is_new(entry) || !OCCASIONAL.contains(&entry.text("type")));
+        let mut all = items(&tree["status"]["conditions"]).to_vec();
+        all.retain(|entry| is_new(entry) || OCCASIONAL.iter().all(|kind| entry["type"] != *kind));
         all.iter_mut()
             .filter(|entry| is_new(entry))
             .for_each(|entry| entry["observedGeneration"] = self.generation.into());
@@ -167,10 +168,10 @@ impl Writer<'_> {
         mut own: Vec<(Value, Vec<Condition>)>,
     ) -> Option<()> {
         let is_own = |entry: &Value| entry["controllerName"] == pod::CONTROLLER;
-        if own.is_empty() && !status.items(list).iter().any(is_own) {
+        if own.is_empty() && !items(&status[list]).iter().any(is_own) {
             return None;
         }
-        let mut entries = status.items(list).to_vec();
+        let mut entries = items(&status[list]).to_vec();
         entries.retain_mut(|entry| {
             !is_own(entry) || {
                 let at = own.iter().position(|(reference, _)| *reference == entry[field]);
@@ -208,14 +209,18 @@ impl Writer<'_> {
         let addresses = addresses(self.cluster, &self.plan.ingresses.service(self.key));
         let entries: Vec<Value> = addresses.into_iter().map(|(field, value)| json!({field: value})).collect();
         let entries = if holds_all_hosts { entries } else { Vec::new() };
-        (entries != status["loadBalancer"].items("ingress")).then(|| {
+        (entries != items(&status["loadBalancer"]["ingress"])).then(|| {
             status["loadBalancer"] = if entries.is_empty() { json!({}) } else { json!({"ingress": entries}) };
         })
     }
 
-    fn class(&self, class: &Value, status: &mut Value) -> Option<()> {
-        (class["spec"]["controllerName"] == pod::CONTROLLER).then(|| {
-            self.conditions(status, [unless("Accepted", class_refusal(class))]);
+    fn class(&self, status: &mut Value) -> Option<()> {
+        let class: ClassInput = self.plan.inputs.get(self.key)?;
+        (class.spec.gateway_controller == pod::CONTROLLER).then(|| {
+            self.conditions(
+                status,
+                [unless("Accepted", class.spec.parameters.map(|_| parameters_refusal()))],
+            );
             status["supportedFeatures"] = FEATURES.split(' ').map(|name| json!({"name": name})).collect();
         })
     }
@@ -231,19 +236,23 @@ impl Writer<'_> {
             let resolved = unless("ResolvedRefs", planned.rules.unresolved.as_deref().cloned());
             let mut conditions = vec![unless("Accepted", refusal), resolved];
             conditions.extend(partial.map(|problem| because("PartiallyInvalid", problem)));
-            own.push((route["spec"].items("parentRefs").get(parent.index)?.clone(), conditions));
+            own.push((route["spec"]["parentRefs"].get(parent.index)?.clone(), conditions));
         }
         self.entries(status, ("parents", "parentRef"), own)
     }
 
-    fn policy(&self, tree: &Value, status: &mut Value) -> Option<()> {
+    fn policy(&self, status: &mut Value) -> Option<()> {
         /// The limit of the definition.
         const MAX_ANCESTORS: usize = 16;
-        let name = &self.key.name;
-        let older = policy::targets(tree).find_map(|target| {
-            let all = self.plan.inputs.mentioning(Kind::BackendTlsPolicy, Some(&name.namespace), target.0);
+        let (name, spec) = (&self.key.name, self.plan.inputs.get::<PolicySpec>(self.key)?.spec);
+        let older = policy::targets(&spec).find_map(|target| {
+            let all = self.plan.inputs.mentioning::<PolicySpec>(
+                Kind::BackendTlsPolicy,
+                Some(&name.namespace),
+                target.0,
+            );
             let mut older = all.into_iter().take_while(|(other, _)| other != name);
-            older.find(|(_, other)| policy::targets(other).any(|one| one == target))
+            older.find(|(_, other)| policy::targets(&other.spec).any(|one| one == target))
         });
         let conflict = older.map(|(older, _)| {
             Problem::new(
@@ -251,8 +260,8 @@ impl Writer<'_> {
                 format!("The older policy {older} has the same target; delete one of them"),
             )
         });
-        let (untrusted, unresolved) = self.authorities(&policy::authorities(name, tree));
-        let refusal = conflict.or(policy::well_known(tree).err()).or(untrusted);
+        let (untrusted, unresolved) = self.authorities(&policy::authorities(name, &spec));
+        let refusal = conflict.or(policy::well_known(&spec).err()).or(untrusted);
         let conditions = vec![unless("Accepted", refusal), unless("ResolvedRefs", unresolved)];
         let entry = |Name { namespace, name }: &Name| {
             let gateway =
@@ -260,7 +269,7 @@ impl Writer<'_> {
             (gateway, conditions.clone())
         };
         let others =
-            status.items("ancestors").iter().filter(|entry| entry["controllerName"] != pod::CONTROLLER);
+            items(&status["ancestors"]).iter().filter(|entry| entry["controllerName"] != pod::CONTROLLER);
         let room = MAX_ANCESTORS.saturating_sub(others.count());
         let own = self.plan.gateways.ancestors(name).into_iter().take(room).map(entry).collect();
         self.entries(status, ("ancestors", "ancestorRef"), own)
@@ -290,7 +299,7 @@ impl Writer<'_> {
     fn listeners(&self, (name, gateway): (&Name, &Gateway), status: &mut Value) {
         let counts = self.plan.gateways.counts(name);
         let entry = |(at, listener, verdict): (usize, &Listener, Verdict)| {
-            let old = status.items("listeners").iter().find(|old| old["name"] == listener.name);
+            let old = items(&status["listeners"]).iter().find(|old| old["name"] == listener.name);
             let kinds: Vec<Value> = listener
                 .kinds
                 .iter()

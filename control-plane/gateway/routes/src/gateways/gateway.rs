@@ -1,12 +1,15 @@
 //! Gateways with their listeners, among them those of ListenerSets.
 
-use crate::class::Class;
-use crate::inputs::{Inputs, Reader, is_acme};
-use crate::json::Fields;
+use crate::class::{Class, ClassInput};
+use crate::gateway_api::{
+    Address, AllowedNamespaces, Frontend, GatewaySpec, Infrastructure, ListenerProtocol, ListenerSpec,
+    Origin, Reference, TlsMode, ValidationMode,
+};
+use crate::input::Input;
+use crate::inputs::{ACME, Inputs, Reader};
 use crate::problem::Problem;
 use crate::table::{self, ClientValidation, Mode, Port, Proxies};
 use crate::{Key, Kind, Name, pod};
-use serde_json::Value;
 use skep_object::LabelSelector;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -26,7 +29,7 @@ pub(crate) struct Gateway {
     pub(crate) refusal: Option<Problem>,
     pub(crate) addresses: Vec<IpAddr>,
     /// Labels and annotations for its Services.
-    pub(crate) infrastructure: Value,
+    pub(crate) infrastructure: Infrastructure,
     pub(crate) client_certificate: Option<Result<Name, Problem>>,
     pub(crate) proxies: Option<Arc<Proxies>>,
     /// The ListenerSets that name it, and whether it allows them.
@@ -70,14 +73,14 @@ pub(crate) enum Protocol {
 }
 
 impl Protocol {
-    fn of(listener: &Value) -> Option<Self> {
-        Some(match (listener.text("protocol"), listener["tls"].text_or("mode", "Terminate")) {
-            ("HTTP", _) => Protocol::Http,
-            ("HTTPS", "Terminate") => Protocol::Tls(Mode::Http),
-            ("TLS", "Terminate") => Protocol::Tls(Mode::Terminate),
-            ("TLS", "Passthrough") => Protocol::Tls(Mode::Passthrough),
-            ("TCP", _) => Protocol::Tcp,
-            ("UDP", _) => Protocol::Udp,
+    fn of(listener: &ListenerSpec) -> Option<Self> {
+        Some(match (listener.protocol, listener.tls.mode.unwrap_or(TlsMode::Terminate)) {
+            (ListenerProtocol::HTTP, _) => Protocol::Http,
+            (ListenerProtocol::HTTPS, TlsMode::Terminate) => Protocol::Tls(Mode::Http),
+            (ListenerProtocol::TLS, TlsMode::Terminate) => Protocol::Tls(Mode::Terminate),
+            (ListenerProtocol::TLS, TlsMode::Passthrough) => Protocol::Tls(Mode::Passthrough),
+            (ListenerProtocol::TCP, _) => Protocol::Tcp,
+            (ListenerProtocol::UDP, _) => Protocol::Udp,
             _ => return None,
         })
     }
@@ -109,13 +112,13 @@ pub(crate) enum Namespaces {
 }
 
 impl Namespaces {
-    fn new(allowed: &Value, default: &str, owner: &Key) -> Self {
-        let selector = || LabelSelector::from_structure(allowed["namespaces"].get("selector"));
-        match allowed["namespaces"].text_or("from", default) {
-            "Same" => Namespaces::One(owner.name.namespace.clone()),
-            "All" => Namespaces::All,
-            "Selector" => selector().map_or(Namespaces::None, Namespaces::Selected),
-            _ => Namespaces::None,
+    fn new(allowed: &AllowedNamespaces, default: Origin, owner: &Key) -> Self {
+        let selector = || LabelSelector::from_structure(allowed.selector.as_ref());
+        match allowed.from.unwrap_or(default) {
+            Origin::Same => Namespaces::One(owner.name.namespace.clone()),
+            Origin::All => Namespaces::All,
+            Origin::Selector => selector().map_or(Namespaces::None, Namespaces::Selected),
+            Origin::Other => Namespaces::None,
         }
     }
 
@@ -129,34 +132,32 @@ impl Namespaces {
     }
 }
 
-/// Why a GatewayClass of Skep is not accepted.
-pub(crate) fn class_refusal(class: &Value) -> Option<Problem> {
-    let message = "Skep's gateway has no parameters; remove parametersRef";
-    class["spec"].get("parametersRef").map(|_| Problem::new("InvalidParameters", message))
+/// Why a GatewayClass or a Gateway with parameters is not accepted.
+pub(crate) fn parameters_refusal() -> Problem {
+    Problem::new("InvalidParameters", "Skep's gateway has no parameters; remove parametersRef")
 }
 
 /// All Gateways of Skep's classes.
 pub(crate) fn all(inputs: &Inputs) -> BTreeMap<Name, Gateway> {
-    let mut sets: BTreeMap<Name, Vec<(Key, Value)>> = BTreeMap::new();
-    for (name, set) in inputs.all(Kind::ListenerSet, None) {
-        if let Some(parent) = parent(&name, &set["spec"]["parentRef"]).filter(|key| key.kind == Kind::Gateway)
-        {
+    let mut sets: BTreeMap<Name, Vec<(Key, Input<GatewaySpec>)>> = BTreeMap::new();
+    for (name, set) in inputs.all::<GatewaySpec>(Kind::ListenerSet, None) {
+        if let Some(parent) = parent(&name, &set.spec.parent).filter(|key| key.kind == Kind::Gateway) {
             sets.entry(parent.name).or_default().push((Key { kind: Kind::ListenerSet, name }, set));
         }
     }
     let pod_ports = pod_ports(inputs);
-    let own = |(name, input): (Name, Value)| {
-        let class = inputs.get(&Kind::GatewayClass.key("", input["spec"].text("gatewayClassName")))?;
-        (class["spec"]["controllerName"] == pod::CONTROLLER && class_refusal(&class).is_none()).then(|| {
+    let own = |(name, input): (Name, Input<GatewaySpec>)| {
+        let class: ClassInput = inputs.get(&Kind::GatewayClass.key("", &input.spec.class_name))?;
+        (class.spec.gateway_controller == pod::CONTROLLER && class.spec.parameters.is_none()).then(|| {
             let key = Key { kind: Kind::Gateway, name: name.clone() };
             let sets = sets.remove(&name).unwrap_or_default();
             let mut gateway = Gateway::new(&key, &input, &sets, &mut Reader::new(inputs));
             for listener in gateway.listeners.iter_mut().filter(|listener| listener.is_proxied()) {
                 listener.pod_port = pod_ports.get(&port_name(&gateway.uid, listener.port)).copied();
                 let fits = listener.port == if listener.protocol == Some(Protocol::Http) { 80 } else { 443 };
-                listener.is_shared = fits && input["annotations"][SHARE_PORTS] == "true";
+                listener.is_shared = fits && input.annotations.is_true(SHARE_PORTS);
             }
-            gateway.proxies = Class::proxies(&[Class(&class["annotations"])]).map(Arc::new);
+            gateway.proxies = Class::proxies(&[Class(&class.annotations)]).map(Arc::new);
             (name, gateway)
         })
     };
@@ -164,11 +165,11 @@ pub(crate) fn all(inputs: &Inputs) -> BTreeMap<Name, Gateway> {
 }
 
 /// The Gateway or ListenerSet that a `parentRef` names.
-pub(crate) fn parent(child: &Name, reference: &Value) -> Option<Key> {
-    let kind = Kind::named(reference.text_or("kind", "Gateway"))?;
+pub(crate) fn parent(child: &Name, reference: &Reference) -> Option<Key> {
+    let kind = Kind::named(reference.kind.as_deref().unwrap_or("Gateway"))?;
     let is_parent = matches!(kind, Kind::Gateway | Kind::ListenerSet);
-    (is_parent && reference.text_or("group", kind.group()) == kind.group())
-        .then(|| kind.key(reference.text_or("namespace", &child.namespace), reference.text("name")))
+    (is_parent && reference.group.as_deref().unwrap_or(kind.group()) == kind.group())
+        .then(|| kind.key(reference.namespace.as_deref().unwrap_or(&child.namespace), &reference.name))
 }
 
 /// The name under which the Service of the gateway pods records the port for a port of a Gateway.
@@ -186,8 +187,9 @@ pub(crate) fn pod_ports(inputs: &Inputs) -> BTreeMap<String, u16> {
         .collect()
 }
 
-fn addresses(spec: &Value) -> Result<Vec<IpAddr>, Problem> {
-    let address = |entry: &Value| match (entry.text_or("type", "IPAddress"), entry.text("value")) {
+fn addresses(spec: &GatewaySpec) -> Result<Vec<IpAddr>, Problem> {
+    let address = |entry: &Address| match (entry.kind.as_deref().unwrap_or("IPAddress"), entry.value.as_str())
+    {
         ("IPAddress", "") => None,
         ("IPAddress", value) if value.parse::<IpAddr>().is_ok() => value.parse().ok().map(Ok),
         (kind, value) => {
@@ -195,13 +197,18 @@ fn addresses(spec: &Value) -> Result<Vec<IpAddr>, Problem> {
             Some(Err(Problem::new("UnsupportedAddress", message)))
         }
     };
-    spec.items("addresses").iter().filter_map(address).collect()
+    spec.addresses.iter().filter_map(address).collect()
 }
 
 impl Gateway {
-    fn new(key: &Key, input: &Value, sets: &[(Key, Value)], reader: &mut Reader) -> Self {
-        let spec = &input["spec"];
-        let allowed = Namespaces::new(&spec["allowedListeners"], "None", key);
+    fn new(
+        key: &Key,
+        input: &Input<GatewaySpec>,
+        sets: &[(Key, Input<GatewaySpec>)],
+        reader: &mut Reader,
+    ) -> Self {
+        let spec = &input.spec;
+        let allowed = Namespaces::new(&spec.allowed_listeners, Origin::Other, key);
         let is_allowed: Vec<bool> =
             sets.iter().map(|(set, _)| allowed.include(&set.name.namespace, reader)).collect();
         let attached = sets.iter().zip(&is_allowed).filter(|(_, is_allowed)| **is_allowed);
@@ -209,23 +216,21 @@ impl Gateway {
         for (owner, input) in [(key, input)].into_iter().chain(attached.map(|((set, input), _)| (set, input)))
         {
             let listener = |listener| Listener {
-                is_acme: is_acme(input),
-                ..Listener::new(owner, listener, (key, &spec["tls"]["frontend"]), reader)
+                is_acme: input.annotations.is_true(ACME),
+                ..Listener::new(owner, listener, (key, &spec.tls.frontend), reader)
             };
-            let mut own: Vec<Listener> = input["spec"].items("listeners").iter().map(listener).collect();
+            let mut own: Vec<Listener> = input.spec.listeners.iter().map(listener).collect();
             taken.admit(&mut own);
             listeners.append(&mut own);
         }
-        let parameters = spec["infrastructure"].get("parametersRef").map(|_| {
-            Problem::new("InvalidParameters", "Skep's gateway has no parameters; remove parametersRef")
-        });
+        let parameters = spec.infrastructure.parameters.map(|_| parameters_refusal());
         let addresses = addresses(spec);
-        let client_certificate = spec["tls"]["backend"].get("clientCertificateRef");
+        let client_certificate = spec.tls.client_certificate.as_ref();
         Gateway {
-            uid: input.text("uid").to_owned(),
+            uid: input.uid.to_string(),
             refusal: parameters.or(addresses.clone().err()),
             addresses: addresses.unwrap_or_default(),
-            infrastructure: spec["infrastructure"].clone(),
+            infrastructure: spec.infrastructure.clone(),
             client_certificate: client_certificate
                 .map(|secret| reader.resolve(key, secret, Kind::Secret, "InvalidClientCertificateRef")),
             proxies: None,
@@ -284,42 +289,47 @@ impl Gateway {
 }
 
 impl Listener {
-    fn new(owner: &Key, spec: &Value, (gateway, frontend): (&Key, &Value), reader: &mut Reader) -> Self {
-        let (protocol, port) = (Protocol::of(spec), spec.number("port").unwrap_or_default());
+    fn new(
+        owner: &Key,
+        spec: &ListenerSpec,
+        (gateway, frontend): (&Key, &Frontend),
+        reader: &mut Reader,
+    ) -> Self {
+        let (protocol, port) = (Protocol::of(spec), spec.port);
         let supported = protocol.map_or(&[][..], Protocol::kinds);
-        let asked = spec["allowedRoutes"].items("kinds");
-        let is = |entry: &Value, kind: Kind| {
-            entry["kind"] == kind.name() && entry.text_or("group", kind.group()) == kind.group()
+        let asked = &spec.allowed_routes.kinds;
+        let is = |entry: &Reference, kind: Kind| {
+            entry.kind() == kind.name() && entry.group.as_deref().unwrap_or(kind.group()) == kind.group()
         };
         let is_asked = |kind: &Kind| asked.is_empty() || asked.iter().any(|entry| is(entry, *kind));
         let invalid = asked.iter().find(|entry| !supported.iter().any(|kind| is(entry, *kind)));
 
         let terminates = matches!(protocol, Some(Protocol::Tls(Mode::Http | Mode::Terminate)));
-        let secrets = if terminates { spec["tls"].items("certificateRefs") } else { &[] };
+        let secrets = if terminates { &spec.tls.certificates[..] } else { &[] };
         let secret = |secret| reader.resolve(owner, secret, Kind::Secret, "InvalidCertificateRef");
         let mut certificates: Vec<_> = secrets.iter().map(secret).collect();
         if terminates && secrets.is_empty() {
             certificates.push(Err(Problem::new("InvalidCertificateRef", "Name a Secret in certificateRefs")));
         }
-        let for_port = frontend.items("perPort").iter().find(|entry| entry["port"] == port);
-        let validation = for_port.map_or(&frontend["default"], |entry| &entry["tls"]).get("validation");
+        let for_port = frontend.per_port.iter().find(|entry| entry.port == port);
+        let validation = for_port.map_or(&frontend.default, |entry| &entry.validation).as_ref();
         let clients = validation.filter(|_| protocol == Some(Protocol::Tls(Mode::Http))).map(|validation| {
             let authority = |map| reader.resolve(gateway, map, Kind::ConfigMap, "InvalidCACertificateKind");
-            let authorities = validation.items("caCertificateRefs").iter().map(authority).collect();
-            Clients { authorities, is_optional: validation["mode"] == "AllowInsecureFallback" }
+            let authorities = validation.authorities.iter().map(authority).collect();
+            Clients { authorities, is_optional: validation.mode == ValidationMode::AllowInsecureFallback }
         });
 
         let has_hostname = !matches!(protocol, Some(Protocol::Tcp | Protocol::Udp));
         Listener {
             owner: owner.clone(),
-            name: spec.text("name").to_owned(),
+            name: spec.name.to_string(),
             port,
             protocol,
-            hostname: if has_hostname { spec.text("hostname") } else { "" }.to_owned(),
+            hostname: if has_hostname { spec.hostname.as_str() } else { "" }.to_owned(),
             kinds: supported.iter().copied().filter(is_asked).collect(),
-            namespaces: Namespaces::new(&spec["allowedRoutes"], "Same", owner),
+            namespaces: Namespaces::new(&spec.allowed_routes.namespaces, Origin::Same, owner),
             invalid_kinds: invalid.map(|entry| {
-                let message = format!("The kind {} does not fit the protocol; remove it", entry["kind"]);
+                let message = format!("The kind {:?} does not fit the protocol; remove it", entry.kind());
                 Problem::new("InvalidRouteKinds", message)
             }),
             refusal: protocol.is_none().then(|| {

@@ -1,9 +1,8 @@
 //! The matches of HTTPRoutes and GRPCRoutes, and their precedence. Errors are phrases for the route's status.
 
 use super::filters::header_name;
-use crate::json::Fields;
+use crate::gateway_api::{MatchSpec, NamedValue};
 use crate::table::{Condition, MAX_PATTERNS, PathMatch, Pattern, ValueMatch};
-use serde_json::Value;
 use std::collections::HashSet;
 
 /// The greater one wins; the fields are compared in their order.
@@ -36,11 +35,11 @@ fn count(number: usize) -> u32 {
 }
 
 impl Matches {
-    pub(super) fn http(&mut self, spec: &Value) -> Result<Match, String> {
-        let value = spec["path"].text_or("value", "/");
+    pub(super) fn http(&mut self, spec: &MatchSpec) -> Result<Match, String> {
+        let value = spec.path.value.as_deref().unwrap_or("/");
         let normal = crate::path::of_rule(value);
         let prefix = normal.trim_end_matches('/');
-        let (class, length, path) = match spec["path"].text_or("type", "PathPrefix") {
+        let (class, length, path) = match spec.path.kind.as_deref().unwrap_or("PathPrefix") {
             "Exact" => (2, value.len(), PathMatch::Exact((*normal).into())),
             "RegularExpression" => (1, value.len(), PathMatch::Pattern(self.pattern(value)?)),
             "PathPrefix" => (0, prefix.len(), PathMatch::Prefix(prefix.into())),
@@ -49,11 +48,11 @@ impl Matches {
         let mut conditions = self.headers(spec)?;
         let headers = conditions.len();
         let mut seen = HashSet::new();
-        for parameter in spec.items("queryParams").iter().filter(|entry| seen.insert(entry.text("name"))) {
-            conditions.push(Condition::Query(parameter.text("name").into(), self.value(parameter)?));
+        for parameter in spec.query.iter().filter(|entry| seen.insert(&entry.name)) {
+            conditions.push(Condition::Query(parameter.name.as_str().into(), self.value(parameter)?));
         }
         let query = count(conditions.len() - headers);
-        let method = spec["method"].as_str();
+        let method = spec.method.http.as_deref();
         if let Some(name) = method {
             conditions.push(Condition::Method(name.parse().map_err(|_| format!("{name:?} is no method"))?));
         }
@@ -61,10 +60,11 @@ impl Matches {
         Ok(Match { precedence: Precedence { class, length, method, headers, query }, path, conditions })
     }
 
-    pub(super) fn grpc(&mut self, spec: &Value) -> Result<Match, String> {
-        let (service, method) = (spec["method"].text("service"), spec["method"].text("method"));
+    pub(super) fn grpc(&mut self, spec: &MatchSpec) -> Result<Match, String> {
+        let called = &spec.method.grpc;
+        let (service, method) = (called.service.as_str(), called.method.as_str());
         let or_any = |part: &str| format!("(?:{})", if part.is_empty() { "[^/]+" } else { part });
-        let path = match (spec["method"].text_or("type", "Exact"), service, method) {
+        let path = match (called.kind.as_deref().unwrap_or("Exact"), service, method) {
             (_, "", "") => PathMatch::Prefix("".into()),
             ("Exact", _, "") => PathMatch::Prefix(format!("/{service}").into()),
             ("Exact", "", _) => {
@@ -87,10 +87,10 @@ impl Matches {
         })
     }
 
-    fn headers(&mut self, spec: &Value) -> Result<Vec<Condition>, String> {
+    fn headers(&mut self, spec: &MatchSpec) -> Result<Vec<Condition>, String> {
         let (mut conditions, mut seen) = (Vec::new(), HashSet::new());
-        for header in spec.items("headers") {
-            let name = header_name(header.text("name"))?;
+        for header in &spec.headers {
+            let name = header_name(&header.name)?;
             if seen.insert(name.clone()) {
                 conditions.push(Condition::Header(name, self.value(header)?));
             }
@@ -98,10 +98,10 @@ impl Matches {
         Ok(conditions)
     }
 
-    fn value(&mut self, spec: &Value) -> Result<ValueMatch, String> {
-        match spec.text_or("type", "Exact") {
-            "Exact" => Ok(ValueMatch::Exact(spec.text("value").into())),
-            "RegularExpression" => self.pattern(spec.text("value")).map(ValueMatch::Pattern),
+    fn value(&mut self, spec: &NamedValue) -> Result<ValueMatch, String> {
+        match spec.kind.as_deref().unwrap_or("Exact") {
+            "Exact" => Ok(ValueMatch::Exact(spec.value.as_str().into())),
+            "RegularExpression" => self.pattern(&spec.value).map(ValueMatch::Pattern),
             other => Err(format!("the type of match {other:?} is not supported")),
         }
     }

@@ -3,11 +3,11 @@
 use super::Gateways;
 use super::gateway::{self, Gateway, Listener};
 use super::rules::Rules;
-use crate::inputs::{Dependencies, Inputs, Reader, created};
-use crate::json::Fields;
+use crate::gateway_api::{Reference, RouteSpec};
+use crate::inputs::{Dependencies, Inputs, Reader};
+use crate::json::texts;
 use crate::problem::Problem;
 use crate::{Key, Name};
-use serde_json::Value;
 use std::sync::Arc;
 
 #[derive(Debug, PartialEq)]
@@ -40,13 +40,13 @@ pub(super) struct Slot {
 impl Route {
     /// None if the route does not exist.
     pub(super) fn new(key: &Key, inputs: &Inputs, gateways: &Gateways) -> Option<Self> {
-        let (input, mut reader) = (inputs.get(key)?, Reader::new(inputs));
-        let mut hosts = input["spec"].texts("hostnames");
+        let (input, mut reader) = (inputs.get::<RouteSpec>(key)?, Reader::new(inputs));
+        let mut hosts = texts(&input.spec.hostnames);
         if hosts.is_empty() {
             hosts.push("");
         }
         let (mut parents, mut slots) = (Vec::new(), Vec::new());
-        for (index, reference) in input["spec"].items("parentRefs").iter().enumerate() {
+        for (index, reference) in input.spec.parents.iter().enumerate() {
             let Some(parent) = gateway::parent(&key.name, reference) else { continue };
             reader.note(&parent);
             let Some((name, gateway)) = gateways.of(&parent) else { continue };
@@ -67,7 +67,7 @@ impl Route {
             parents.push(Parent { index, refusal: refusal.map(Box::new) });
         }
         let rules = if parents.is_empty() { Rules::default() } else { Rules::new(key, &input, &mut reader) };
-        let (created, dependencies) = (created(&input), reader.finish());
+        let (created, dependencies) = (input.created, reader.finish());
         Some(Route { created, dependencies, parents: parents.into(), slots: slots.into(), rules })
     }
 }
@@ -75,14 +75,14 @@ impl Route {
 /// The listeners of a parent that a route names and that allow it, with their positions.
 fn listeners<'a>(
     route: &Key,
-    (parent, reference): (&Key, &Value),
+    (parent, reference): (&Key, &Reference),
     gateway: &'a Gateway,
     reader: &mut Reader,
 ) -> Result<Vec<(usize, &'a Listener)>, Problem> {
     let is_named = |(_, listener): &(usize, &Listener)| {
         listener.owner == *parent
-            && reference.text_or("sectionName", &listener.name) == listener.name
-            && reference.number("port").unwrap_or(listener.port) == listener.port
+            && reference.section_name.as_deref().unwrap_or(&listener.name) == listener.name
+            && reference.port.unwrap_or(listener.port) == listener.port
     };
     let mut listeners: Vec<_> = gateway.listeners.iter().enumerate().filter(is_named).collect();
     if listeners.is_empty() {

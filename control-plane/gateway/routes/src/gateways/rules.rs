@@ -2,13 +2,14 @@
 
 use super::matches::{Match, Matches, Precedence};
 use super::{filters, policy};
+use crate::gateway_api::{FilterSpec, MirrorSpec, PolicySpec, Reference, RetrySpec, RouteSpec, RuleSpec};
+use crate::input::Input;
 use crate::inputs::Reader;
-use crate::json::Fields;
 use crate::problem::Problem;
 use crate::table::{Backend, Entry, Filter, Mirror, Retry, Rule, Timeouts, Trust, Upstream};
 use crate::{Key, Kind, Name, rate_limit};
 use http::StatusCode;
-use serde_json::Value;
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -39,18 +40,18 @@ struct Builder<'a, 'b> {
 
 impl Rules {
     /// An invalid rule answers 500, so that its requests do not reach a more general rule.
-    pub(super) fn new(key: &Key, input: &Value, reader: &mut Reader) -> Self {
-        let limits = rate_limit::filters(input);
+    pub(super) fn new(key: &Key, input: &Input<RouteSpec>, reader: &mut Reader) -> Self {
+        let limits = rate_limit::filters(&input.annotations);
         let mut builder = Builder { key, reader, rules: Rules::default() };
         let (mut matches, mut entries, mut errors) = (Matches::default(), Vec::new(), Vec::new());
-        for (index, spec) in or_default(input["spec"].items("rules")).iter().enumerate() {
+        for (index, spec) in or_default(&input.spec.rules).iter().enumerate() {
             let rule = limits.clone().and_then(|limits| builder.rule(spec, limits));
             let mut error = rule.as_ref().err().cloned();
             let failing =
                 |_| Rule::answering(key.clone(), Filter::Respond(StatusCode::INTERNAL_SERVER_ERROR));
             let rule = Arc::new(rule.unwrap_or_else(failing));
             let mut has_match = false;
-            for spec in or_default(spec.items("matches")) {
+            for spec in or_default(&spec.matches).iter() {
                 match if key.kind == Kind::GrpcRoute { matches.grpc(spec) } else { matches.http(spec) } {
                     Ok(Match { precedence, path, conditions }) => {
                         let entry = Entry { path, conditions: conditions.into(), rule: rule.clone() };
@@ -70,37 +71,35 @@ impl Rules {
 }
 
 /// The items of a list that stands for one item with default values if it is empty.
-fn or_default(items: &[Value]) -> &[Value] {
-    if items.is_empty() { const { &[Value::Null] } } else { items }
+fn or_default<T: Clone + Default>(items: &[T]) -> Cow<'_, [T]> {
+    if items.is_empty() { vec![T::default()].into() } else { items.into() }
 }
 
-fn duration(spec: &Value, field: &str) -> Result<Option<Duration>, String> {
+fn duration(text: Option<&str>) -> Result<Option<Duration>, String> {
     let parse = |text| skep_object::duration::parse(text).map_err(|_| format!("{text:?} is no duration"));
-    spec[field].as_str().map(parse).transpose()
+    text.map(parse).transpose()
 }
 
-fn retry(spec: &Value) -> Result<Box<Retry>, String> {
-    let code = |code: &Value| StatusCode::from_u16(code.as_u64()?.try_into().ok()?).ok();
+fn retry(spec: &RetrySpec) -> Result<Box<Retry>, String> {
     Ok(Box::new(Retry {
-        attempts: spec["attempts"].as_u64().map_or(1, |attempts| attempts.min(MAX_RETRIES.into()) as u32),
-        codes: spec.items("codes").iter().filter_map(code).collect(),
-        backoff: duration(spec, "backoff")?.unwrap_or_default(),
+        attempts: spec.attempts.map_or(1, |attempts| attempts.min(MAX_RETRIES.into()) as u32),
+        codes: spec.codes.iter().filter_map(|code| StatusCode::from_u16(*code).ok()).collect(),
+        backoff: duration(spec.backoff.as_deref())?.unwrap_or_default(),
     }))
 }
 
 impl Builder<'_, '_> {
-    fn rule(&mut self, spec: &Value, mut filters: Vec<Filter>) -> Result<Rule, String> {
-        filters.extend(self.filters(spec)?);
-        let backend = |reference: &Value| {
-            let weight = reference.number("weight").unwrap_or(1).min(1_000_000);
+    fn rule(&mut self, spec: &RuleSpec, mut filters: Vec<Filter>) -> Result<Rule, String> {
+        filters.extend(self.filters(&spec.filters)?);
+        let backend = |reference: &Reference| {
+            let weight = reference.weight.unwrap_or(1).min(1_000_000);
             Ok(Backend {
                 weight,
                 upstream: self.upstream(reference),
-                filters: self.filters(reference)?.into(),
+                filters: self.filters(&reference.filters)?.into(),
             })
         };
-        let backends: Box<[Backend]> =
-            spec.items("backendRefs").iter().map(backend).collect::<Result<_, String>>()?;
+        let backends: Box<[Backend]> = spec.backends.iter().map(backend).collect::<Result<_, String>>()?;
         // The eBPF programs choose among all endpoints alike.
         let mut weights = backends.iter().map(|backend| backend.weight).filter(|weight| *weight > 0);
         if matches!(self.key.kind, Kind::TcpRoute | Kind::UdpRoute)
@@ -108,31 +107,33 @@ impl Builder<'_, '_> {
         {
             return Err("backends of TCP and UDP cannot have different weights, except 0".to_owned());
         }
-        let (request, attempt) =
-            (duration(&spec["timeouts"], "request")?, duration(&spec["timeouts"], "backendRequest")?);
+        let (request, attempt) = (
+            duration(spec.timeouts.request.as_deref())?,
+            duration(spec.timeouts.backend_request.as_deref())?,
+        );
         Ok(Rule {
             filters: filters.into(),
             backends,
             timeouts: Timeouts { request, attempt, ..Timeouts::default() },
-            retry: spec.get("retry").map(retry).transpose()?,
+            retry: spec.retry.as_ref().map(retry).transpose()?,
             ..Rule::of(self.key.clone())
         })
     }
 
-    fn filters(&mut self, owner: &Value) -> Result<Vec<Filter>, String> {
+    fn filters(&mut self, specs: &[FilterSpec]) -> Result<Vec<Filter>, String> {
         let mut all = Vec::new();
-        for spec in owner.items("filters") {
-            match spec.text("type") {
+        for spec in specs {
+            match spec.kind.as_str() {
                 "RequestHeaderModifier" => {
-                    all.push(Filter::RequestHeaders(filters::header_edit(&spec["requestHeaderModifier"])?));
+                    all.push(Filter::RequestHeaders(filters::header_edit(&spec.request_headers)?));
                 }
                 "ResponseHeaderModifier" => {
-                    all.push(Filter::ResponseHeaders(filters::header_edit(&spec["responseHeaderModifier"])?));
+                    all.push(Filter::ResponseHeaders(filters::header_edit(&spec.response_headers)?));
                 }
-                "RequestRedirect" => all.push(filters::redirect(&spec["requestRedirect"])?),
-                "URLRewrite" => all.extend(filters::rewrite(&spec["urlRewrite"])?),
-                "RequestMirror" => all.extend(self.mirror(&spec["requestMirror"])),
-                "CORS" => all.push(filters::cors(&spec["cors"])?),
+                "RequestRedirect" => all.push(filters::redirect(&spec.redirect)?),
+                "URLRewrite" => all.extend(filters::rewrite(&spec.rewrite)?),
+                "RequestMirror" => all.extend(self.mirror(&spec.mirror)),
+                "CORS" => all.push(filters::cors(&spec.cors)?),
                 other => return Err(format!("the filter {other} is not supported; remove it")),
             }
         }
@@ -141,16 +142,16 @@ impl Builder<'_, '_> {
         Ok(all)
     }
 
-    fn mirror(&mut self, spec: &Value) -> Option<Filter> {
-        let (part, of): (u32, u32) = match spec.get("fraction") {
-            Some(fraction) => (fraction.number("numerator")?, fraction.number("denominator").unwrap_or(100)),
-            None => (spec.number("percent").unwrap_or(100), 100),
+    fn mirror(&mut self, spec: &MirrorSpec) -> Option<Filter> {
+        let (part, of): (u32, u32) = match &spec.fraction {
+            Some(fraction) => (fraction.numerator?, fraction.denominator.unwrap_or(100)),
+            None => (spec.percent.unwrap_or(100), 100),
         };
         let per_million = (u64::from(part.min(of)) * 1_000_000).checked_div(of.into())? as u32;
-        Some(Filter::Mirror(Box::new(Mirror { upstream: self.upstream(&spec["backendRef"])?, per_million })))
+        Some(Filter::Mirror(Box::new(Mirror { upstream: self.upstream(&spec.backend)?, per_million })))
     }
 
-    fn upstream(&mut self, reference: &Value) -> Option<Upstream> {
+    fn upstream(&mut self, reference: &Reference) -> Option<Upstream> {
         let upstream = self.resolve(reference);
         if let (Err(problem), None) = (&upstream, &self.rules.unresolved) {
             self.rules.unresolved = Some(Box::new(problem.clone()));
@@ -158,21 +159,22 @@ impl Builder<'_, '_> {
         upstream.ok()
     }
 
-    fn resolve(&mut self, reference: &Value) -> Result<Upstream, Problem> {
+    fn resolve(&mut self, reference: &Reference) -> Result<Upstream, Problem> {
         let kind = self.key.kind;
         let service = self.reader.resolve(self.key, reference, Kind::Service, "InvalidKind")?;
         let protocol = if kind == Kind::UdpRoute { "UDP" } else { "TCP" };
-        let port = self.reader.port(&service, &reference["port"], protocol)?;
+        let port = self.reader.port(&service, reference.port, protocol)?;
         let mut tls = None;
         if !matches!(kind, Kind::TcpRoute | Kind::UdpRoute) {
             // The oldest policy for the port wins, or else the oldest for the Service.
-            let policies = self.reader.naming(Kind::BackendTlsPolicy, &service.namespace, &service.name);
+            let policies =
+                self.reader.naming::<PolicySpec>(Kind::BackendTlsPolicy, &service.namespace, &service.name);
             for section in [Some(port.name.as_str()), None] {
                 let target = (&*service.name, section);
                 for (name, policy) in
-                    policies.iter().filter(|(_, one)| policy::targets(one).any(|t| t == target))
+                    policies.iter().filter(|(_, one)| policy::targets(&one.spec).any(|t| t == target))
                 {
-                    tls.get_or_insert_with(|| Arc::new(policy::tls(name, policy)));
+                    tls.get_or_insert_with(|| Arc::new(policy::tls(name, &policy.spec)));
                     self.rules.policies.push(name.clone());
                 }
             }

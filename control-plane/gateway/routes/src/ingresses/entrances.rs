@@ -3,9 +3,8 @@
 //!
 //! The Service of a class is the only record of its ports, so no other class gets them while an address still leads there.
 
-use crate::class::{self, Class};
+use crate::class::{self, Class, ClassSpec};
 use crate::inputs::Inputs;
-use crate::json::Fields;
 use crate::outputs::Outputs;
 use crate::table::{Listener, Port, Table};
 use crate::{Key, Kind, Name, pod};
@@ -81,18 +80,18 @@ impl Entrances {
         if changed.is_empty() {
             return;
         }
-        let mut own = inputs.all(Kind::IngressClass, None);
-        own.retain(|(_, class)| pod::is_ingress_controller(class["spec"].text("controller")));
+        let mut own = inputs.all::<ClassSpec>(Kind::IngressClass, None);
+        own.retain(|(_, class)| pod::is_ingress_controller(&class.spec.ingress_controller));
         for key in changed {
             let class = own.iter().find(|(name, _)| *name == key.name);
-            let secret = class.and_then(|(_, class)| Class(&class["annotations"]).certificate());
+            let secret = class.and_then(|(_, class)| Class(&class.annotations).certificate());
             outputs.refer(&key, secret.map(|name| Key { kind: Kind::Secret, name }).into_iter().collect());
             outputs.changed.insert(key);
         }
         let mut groups = BTreeMap::from([(None, Vec::new())]);
         for (name, input) in &own {
             let separate = class::is_separate(&name.name, input, &inputs.earlier).then(|| name.name.clone());
-            groups.entry(separate).or_default().push(Class(&input["annotations"]));
+            groups.entry(separate).or_default().push(Class(&input.annotations));
         }
         self.0.retain(|class, _| groups.contains_key(class));
         let recorded = recorded(inputs);

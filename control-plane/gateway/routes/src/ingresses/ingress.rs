@@ -2,19 +2,19 @@
 
 use super::Implied;
 use super::annotations::{self, Canary, Context, SHARE, ServiceSettings, Settings, Switches};
-use crate::class::{Class, EXTERNAL_NAMES, is_separate};
-use crate::inputs::{DEFAULT_CLASS, Dependencies, Inputs, NGINX_PREFIX, Reader, created, is_exact};
-use crate::json::{Fields, list};
+use crate::class::{Class, ClassInput, EXTERNAL_NAMES, is_separate};
+use crate::input::IngressInput;
+use crate::inputs::{DEFAULT_CLASS, Dependencies, Inputs, NGINX_PREFIX, Reader, is_exact};
+use crate::json::{list, texts};
 use crate::problem::Problem;
-use crate::services::{SHARE_SERVICE, Service, no_port, service_named};
+use crate::services::{SHARE_SERVICE, Service, WantedPort, no_port, service_named};
 use crate::table::{
     Affinity, Backend, BackendTls, Block, Filter, Location, MAX_PATTERNS, PathEdit, PathMatch, Pattern,
     Redirect, Rule, Trust, Upstream,
 };
 use crate::{Key, Kind, Name, pod};
 use http::StatusCode;
-use serde_json::Value;
-use skep_object::well_known::INGRESS_CLASS;
+use skep_views::ingress::{self as spec, IngressSpec};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::{Arc, OnceLock};
@@ -162,40 +162,38 @@ fn is_outpost(path: &str) -> bool {
 }
 
 /// The class of an Ingress, if that is one of Skep's.
-fn own_class(input: &Value, reader: &mut Reader) -> Option<(Name, Value)> {
-    let named = input["spec"]["ingressClassName"].as_str().or(input["annotations"][INGRESS_CLASS].as_str());
+fn own_class(input: &IngressInput, reader: &mut Reader) -> Option<(Name, ClassInput)> {
     let classes = reader.naming(Kind::IngressClass, "", "");
-    let is_meant = |(name, class): &(Name, Value)| match named {
+    let is_meant = |(name, class): &(Name, ClassInput)| match input.class_name() {
         Some(named) => named == &*name.name,
-        None => class["annotations"][DEFAULT_CLASS] == "true",
+        None => class.annotations.is_true(DEFAULT_CLASS),
     };
     // Of several default classes, the newest counts, as in admission.
     classes
         .into_iter()
         .rfind(is_meant)
-        .filter(|(_, class)| pod::is_ingress_controller(class["spec"].text("controller")))
+        .filter(|(_, class)| pod::is_ingress_controller(&class.spec.ingress_controller))
 }
 
 impl Ingress {
     /// None if the Ingress does not exist.
     pub(super) fn new(key: &Key, inputs: &Inputs) -> Option<Self> {
-        let (mut input, mut reader) = (inputs.get(key)?, Reader::new(inputs));
+        let (mut input, mut reader) = (inputs.get::<IngressSpec>(key)?, Reader::new(inputs));
         let Some((class_name, class)) = own_class(&input, &mut reader) else {
             return Some(Ingress { dependencies: reader.finish(), ..Ingress::default() });
         };
         let separate = is_separate(&class_name.name, &class, &inputs.earlier).then_some(class_name.name);
-        let (class, is_for_nginx) = (Class(&class["annotations"]), annotations::is_for_nginx(&input));
-        input["annotations"] = annotations::with_defaults(&input["annotations"], class);
-        let (spec, mut warnings) = (&input["spec"], Vec::new());
+        let (class, is_for_nginx) = (Class(&class.annotations), annotations::is_for_nginx(&input));
+        input.annotations = annotations::with_defaults(&input.annotations, class);
+        let (spec, mut warnings) = (&input.spec, Vec::new());
         let mut context = Context { name: &key.name, input: &input, class, reader: &mut reader };
         let (switches, mut settings) = annotations::read(&mut context, is_for_nginx, &mut warnings);
         let (names, locations) =
             settings.as_ref().map_or((1, 0), |one| (1 + one.aliases.len(), one.locations.len()));
-        let paths = || spec.items("rules").iter().flat_map(|rule| rule["http"].items("paths"));
-        let patterns = paths().filter(|path| path.text("path").contains(OPERATORS)).count();
-        let is_too_large = paths().count() + spec.items("rules").len() > 2 * MAX_PATHS
-            || paths().count() * names > MAX_PATHS
-            || (spec.items("rules").len() + names) * locations > MAX_LOCATIONS
+        let patterns = input.paths().filter(|path| path.path.contains(OPERATORS)).count();
+        let is_too_large = input.paths().count() + spec.rules.len() > 2 * MAX_PATHS
+            || input.paths().count() * names > MAX_PATHS
+            || (spec.rules.len() + names) * locations > MAX_LOCATIONS
             || patterns > MAX_PATTERNS;
         if is_too_large {
             settings = Err(format!(
@@ -228,7 +226,7 @@ impl Ingress {
         warnings.dedup();
         warnings.truncate(MAX_WARNINGS);
         let mut shares: BTreeSet<String> =
-            list(input["annotations"].text(SHARE)).take(MAX_SHARES + 1).map(str::to_owned).collect();
+            list(input.annotations.text(SHARE)).take(MAX_SHARES + 1).map(str::to_owned).collect();
         if shares.len() > MAX_SHARES {
             shares.clear();
             warnings.push(Problem::new(
@@ -240,8 +238,8 @@ impl Ingress {
             dependencies: reader.finish(),
             is_own: true,
             class: separate,
-            created: created(&input),
-            has_address: input["hasAddress"] == true,
+            created: input.created,
+            has_address: input.has_address,
             shares,
             switches,
             closes_hosts: switches.guards_hosts && settings.is_none(),
@@ -324,7 +322,7 @@ pub(super) fn wildcard(host: &str) -> Option<String> {
 
 struct Builder<'a> {
     key: &'a Key,
-    input: &'a Value,
+    input: &'a IngressInput,
     class: Class<'a>,
     switches: Switches,
     is_for_traefik: bool,
@@ -337,18 +335,18 @@ struct Builder<'a> {
 }
 
 impl Builder<'_> {
-    fn sites(&mut self, spec: &Value, is_too_large: bool) -> Box<[Site]> {
+    fn sites(&mut self, spec: &IngressSpec, is_too_large: bool) -> Box<[Site]> {
         let switches = self.switches;
         let mut hosts: BTreeMap<String, Vec<Path>> = BTreeMap::new();
-        for rule in spec.items("rules").iter().take(2 * MAX_PATHS) {
-            let paths = hosts.entry(rule.text("host").to_owned()).or_default();
+        for rule in spec.rules.iter().take(2 * MAX_PATHS) {
+            let paths = hosts.entry(rule.host.to_string()).or_default();
             if is_too_large {
                 paths.push(Path::new("/", PathKind::Prefix, refusal(self.key)));
             } else {
-                paths.extend(rule["http"].items("paths").iter().map(|path| self.path(path)));
+                paths.extend(rule.paths.iter().map(|path| self.path(path)));
             }
         }
-        if let Some(backend) = spec.get("defaultBackend") {
+        if let Some(backend) = &spec.default_backend {
             if hosts.is_empty() {
                 hosts.insert(String::new(), Vec::new());
             }
@@ -360,7 +358,7 @@ impl Builder<'_> {
             let without_paths = hosts.values_mut().filter(|paths| paths.is_empty());
             without_paths.for_each(|paths| paths.push(Path::new("/", PathKind::Default, rule.clone())));
         }
-        let first = spec.items("rules").first().and_then(|rule| hosts.get(rule.text("host"))).cloned();
+        let first = spec.rules.first().and_then(|rule| hosts.get(rule.host.as_str())).cloned();
         for alias in self.settings.iter().flat_map(|settings| &settings.aliases) {
             hosts.entry(alias.clone()).or_insert_with(|| first.clone().unwrap_or_default());
         }
@@ -379,12 +377,12 @@ impl Builder<'_> {
 
         // The first entry for each name; one without hosts is for all.
         let mut secrets: BTreeMap<&str, &str> = BTreeMap::new();
-        for tls in spec.items("tls").iter().rev() {
-            let hosts = tls.texts("hosts");
+        for tls in spec.tls.iter().rev() {
+            let hosts = texts(&tls.hosts);
             let hosts = if hosts.is_empty() { vec![""] } else { hosts };
-            secrets.extend(hosts.into_iter().map(|host| (host, tls.text("secretName"))));
+            secrets.extend(hosts.into_iter().map(|host| (host, tls.secret_name.as_str())));
         }
-        let first = spec.items("tls").iter().map(|tls| tls.text("secretName")).find(|name| !name.is_empty());
+        let first = spec.tls.iter().map(|tls| tls.secret_name.as_str()).find(|name| !name.is_empty());
         let own_secret = format!("{}-tls", self.key.name.name);
         if switches.is_acme && !hosts.keys().all(|host| is_exact(host)) {
             let message = "Wildcards and rules without a host get no certificate by ACME; name each host";
@@ -404,17 +402,17 @@ impl Builder<'_> {
         hosts.into_iter().map(site).collect()
     }
 
-    fn path(&mut self, spec: &Value) -> Path {
-        let text = Some(spec.text("path")).filter(|path| !path.is_empty()).unwrap_or("/");
+    fn path(&mut self, spec: &spec::Path) -> Path {
+        let text = Some(spec.path.as_str()).filter(|path| !path.is_empty()).unwrap_or("/");
         let router = self.switches.router;
-        let kind = match spec.text("pathType") {
+        let kind = match spec.path_type.as_str() {
             "Exact" => PathKind::Exact,
             "Prefix" if router.has_text_prefixes && !text.ends_with('/') => PathKind::Specific,
             "Prefix" => PathKind::Prefix,
             _ if router.has_exact_paths => PathKind::Exact,
             _ => PathKind::Specific,
         };
-        Path::new(text, kind, self.rule(&spec["backend"], text, true))
+        Path::new(text, kind, self.rule(&spec.backend, text, true))
     }
 
     /// Reads the annotations of a Service, once for all paths.
@@ -467,7 +465,7 @@ impl Builder<'_> {
                 && (self.is_for_traefik || services.iter().any(|one| one.is_tls.is_some()));
             let is_decided = tls.trust != Trust::Anybody
                 || services.iter().any(|one| one.tls.is_some())
-                || !self.input["annotations"].text(&format!("{NGINX_PREFIX}proxy-ssl-verify")).is_empty()
+                || !self.input.annotations.text(&format!("{NGINX_PREFIX}proxy-ssl-verify")).is_empty()
                     && settings.tls.is_some();
             if (was_of_traefik || upstream.external.is_some())
                 && !is_decided
@@ -491,21 +489,33 @@ impl Builder<'_> {
     /// to `services`.
     fn upstream(
         &mut self,
-        backend: &Value,
+        backend: &spec::Backend,
         path: &str,
         services: &mut Vec<Rc<ServiceSettings>>,
     ) -> Result<Upstream, Problem> {
-        let (own, port) = (&*self.key.name.namespace, &backend["service"]["port"]);
-        let wanted = port.get("name").filter(|name| *name != "").or(port.get("number"));
-        let wanted =
-            wanted.ok_or_else(|| Problem::new("InvalidKind", "A backend is a resource; use a Service"))?;
-        let mut name = Name::new(own, backend["service"].text("name"));
-        let (mut service, mut wanted) = (self.reader.service(&name)?, wanted.clone());
+        let invalid = |message: String| Problem::new("InvalidKind", message);
+        let backend = backend
+            .service
+            .as_ref()
+            .ok_or_else(|| invalid("A backend is a resource; use a Service".to_owned()))?;
+        let own = &*self.key.name.namespace;
+        let mut name = Name::new(own, &backend.name);
+        let mut wanted = match (backend.port.name.as_str(), backend.port.number) {
+            ("", Some(number)) => WantedPort::Number(number),
+            // The API server refuses this, but the check before a migration also reads files.
+            ("", None) => {
+                return Err(invalid(format!(
+                    "The backend {name} has no valid port; give it a name or a number"
+                )));
+            }
+            (name, _) => WantedPort::Name(name),
+        };
+        let mut service = self.reader.service(&name)?;
         services.push(self.service_settings(&name, &service)?);
         if let Some(host) = service.external_name.clone() {
-            let listed = service.port(&wanted, "TCP").map(|port| port.target.unwrap_or(port.number));
-            let number = listed.or(wanted.as_u64().and_then(|number| number.try_into().ok()));
-            let number = number.ok_or_else(|| no_port(&name, &wanted, "TCP"))?;
+            let listed = service.port(wanted, "TCP").map(|port| port.target.unwrap_or(port.number));
+            let number = listed.or(wanted.number());
+            let number = number.ok_or_else(|| no_port(&name, wanted, "TCP"))?;
             let inner = service_named(&host).and_then(|name| Some((self.reader.service(&name).ok()?, name)));
             let is_unchanged = |settings: &Settings| {
                 let rewrites = |filter: &Filter| filter.any(&|one| matches!(one, Filter::RewriteTarget(_)));
@@ -525,7 +535,7 @@ impl Builder<'_> {
             };
             match inner.filter(is_allowed) {
                 Some(inner) => {
-                    ((service, name), wanted) = (inner, number.into());
+                    ((service, name), wanted) = (inner, WantedPort::Number(number));
                     services.push(self.service_settings(&name, &service)?);
                 }
                 None if self.class.allows_external_names() => {
@@ -543,21 +553,23 @@ impl Builder<'_> {
                 }
             }
         }
-        let port = service.port_or_target(&wanted).ok_or_else(|| no_port(&name, &wanted, "TCP"))?;
+        let port = service.port_or_target(wanted).ok_or_else(|| no_port(&name, wanted, "TCP"))?;
         let is_for_traefik = self.is_for_traefik || services.iter().any(|one| one.tls.is_some());
         let is_usual = is_for_traefik && (port.number == 443 || port.name.starts_with("https"));
         let upstream = Upstream { is_http2: port.is_http2(), ..port.upstream(name) };
         Ok(self.with_protocol(upstream, services, is_usual))
     }
 
-    fn rule(&mut self, backend: &Value, path: &str, may_rewrite: bool) -> Rule {
+    fn rule(&mut self, backend: &spec::Backend, path: &str, may_rewrite: bool) -> Rule {
         let mut services = Vec::new();
         let mut upstream = self.upstream(backend, path, &mut services);
         let sticky = services.iter().find_map(|service| service.cookie.clone());
         let Some(mut settings) = self.settings.as_ref() else { return refusal(self.key) };
         // cert-manager may add its solver to the Ingress of a site, whose redirect, rewrite or protocol would fail the challenge.
         let plain = Settings { timeouts: settings.timeouts, ..Settings::default() };
-        if is_challenge(path) && backend["service"].text("name").starts_with(SOLVER) {
+        if is_challenge(path)
+            && backend.service.as_ref().is_some_and(|service| service.name.starts_with(SOLVER))
+        {
             settings = &plain;
             upstream = upstream.map(|upstream| Upstream { is_http2: false, tls: None, ..upstream });
         }

@@ -5,14 +5,15 @@ use super::{Annotations, Context, Implied, invalid, plain, tls, url};
 use crate::Name;
 use crate::class::{AUTH_SERVERS, SHARED_SECRETS};
 use crate::inputs::{NGINX_PREFIX, is_exact};
-use crate::json::{Fields, list};
-use crate::services::{SHARE_SERVICE, service_named};
+use crate::json::{list, texts};
+use crate::services::{SHARE_SERVICE, WantedPort, service_named};
 use crate::table::{
     BasicAuth, ClientCertificate, Demand, ExternalAuth, Filter, Header, HeaderTarget, Part, Pattern,
     Template, Upstream,
 };
 use http::{HeaderName, Method, Uri};
 use serde_json::Value;
+use skep_views::{Text, views};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -102,8 +103,8 @@ impl Annotations<'_> {
             .ok_or(format!("{NGINX_PREFIX}auth-snippet may only set variables and headers of the request"))?;
 
         // The client must not choose the server.
-        let rules = context.input["spec"].items("rules");
-        let is_fixed = !rules.is_empty() && rules.iter().all(|rule| is_exact(rule.text("host")));
+        let rules = &context.input.spec.rules;
+        let is_fixed = !rules.is_empty() && rules.iter().all(|rule| is_exact(&rule.host));
         let wanted =
             "a URL of HTTP or HTTPS with a fixed host, or with $host in an Ingress without wildcards";
         let (server, is_at_own_host, target) =
@@ -149,18 +150,27 @@ impl Annotations<'_> {
     }
 }
 
+views! {
+    /// Traefik's `forwardAuth`.
+    pub(super) struct ForwardAuth {
+        address: Text = "address",
+        response_headers: Box<[Text]> = "authResponseHeaders",
+        tls: Value = "tls",
+    }
+}
+
 /// The filter for Traefik's `forwardAuth` in a namespace; none if its form is not supported.
 pub(super) fn forward_auth(
-    spec: &Value,
+    spec: &ForwardAuth,
     namespace: &str,
     context: &mut Context<'_, '_>,
 ) -> Result<Option<Filter>, String> {
-    let url = split(spec.text("address"), false);
-    let (Some((server, _, target)), Some(response_headers)) = (url, names(spec.texts("authResponseHeaders")))
+    let url = split(&spec.address, false);
+    let (Some((server, _, target)), Some(response_headers)) = (url, names(texts(&spec.response_headers)))
     else {
         return Ok(None);
     };
-    let Some(tls) = tls::of_forward_auth(&spec["tls"], namespace) else { return Ok(None) };
+    let Some(tls) = tls::of_forward_auth(&spec.tls, namespace) else { return Ok(None) };
     let is_open = is_open(&server, &Method::GET, &target, context);
     let (name, place) = (HeaderName::from_static("x-forwarded-uri"), HeaderTarget::Request);
     Ok(Some(Filter::ExternalAuth(Arc::new(ExternalAuth {
@@ -225,5 +235,6 @@ fn service(
              {SHARE_SERVICE} of that Service, or the host in {AUTH_SERVERS} of the IngressClass"
         ));
     }
-    Ok(named.and_then(|(service, name)| Some(service.port(&number.into(), "TCP")?.upstream(name))))
+    Ok(named
+        .and_then(|(service, name)| Some(service.port(WantedPort::Number(number), "TCP")?.upstream(name))))
 }

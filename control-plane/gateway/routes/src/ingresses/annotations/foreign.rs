@@ -1,15 +1,36 @@
 //! The annotations of other controllers than ingress-nginx that the gateway fulfils. Errors are phrases for an event.
 
 use super::{Context, auth, middlewares};
-use crate::json::{Fields, list};
+use crate::input::Input;
+use crate::json::list;
 use crate::table::Filter;
 use crate::{Kind, Name};
 use serde_json::Value;
+use skep_views::{FromTree, Text, views};
 use std::collections::BTreeMap;
 
 pub(super) const MIDDLEWARES: &str = "traefik.ingress.kubernetes.io/router.middlewares";
 /// The Middlewares of one Ingress, with those of chains.
 const MAX_MIDDLEWARES: usize = 16;
+
+views! {
+    /// A reference among Traefik's objects.
+    pub(super) struct Link {
+        name: Text = "name",
+        namespace: Option<Text> = "namespace",
+    }
+
+    struct Chain {
+        links: Box<[Link]> = "middlewares",
+    }
+}
+
+impl Link {
+    /// Its namespace, which by default is that of the object that has it.
+    pub(super) fn namespace<'a>(&'a self, owner: &'a Name) -> &'a str {
+        self.namespace.as_deref().unwrap_or(&owner.namespace)
+    }
+}
 
 /// Which requests Traefik would give to an Ingress. Where that is ignored, another Ingress gets them without this one's checks.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -98,15 +119,10 @@ impl Foreign {
     ) -> Result<(), String> {
         *room = room.checked_sub(1).ok_or(format!("it has more than {MAX_MIDDLEWARES} Middlewares"))?;
         let (input, name) = referenced(Kind::Middleware, reference, namespace, context)?;
-        for (kind, spec) in input["spec"].as_object().into_iter().flatten() {
+        for (kind, spec) in input.spec.as_object().into_iter().flatten() {
             if kind == "chain" {
-                for link in spec.items("middlewares") {
-                    self.add(
-                        link.text("name"),
-                        Some(link.text_or("namespace", &name.namespace)),
-                        context,
-                        room,
-                    )?;
+                for link in Chain::from_tree(spec).links {
+                    self.add(&link.name, Some(link.namespace(&name)), context, room)?;
                 }
                 continue;
             }
@@ -114,7 +130,7 @@ impl Foreign {
                 return Err(format!("the Middleware {name} has `{unknown}`, which is not supported"));
             }
             let filters = match &**kind {
-                "forwardAuth" => auth::forward_auth(spec, &name.namespace, context)
+                "forwardAuth" => auth::forward_auth(&FromTree::from_tree(spec), &name.namespace, context)
                     .map_err(|fault| format!("the Middleware {name} {fault}"))?
                     .map(|filter| vec![filter]),
                 _ => middlewares::filters(kind, spec, &name.namespace),
@@ -134,7 +150,7 @@ pub(super) fn referenced(
     reference: &str,
     namespace: Option<&str>,
     context: &mut Context<'_, '_>,
-) -> Result<(Value, Name), String> {
+) -> Result<(Input<Value>, Name), String> {
     // Traefik joins namespace and name with a dash. Of several that fit, the oldest counts.
     let names: Vec<Name> = match reference.strip_suffix("@kubernetescrd") {
         Some(joined) => joined
@@ -144,9 +160,10 @@ pub(super) fn referenced(
             .collect(),
         None => namespace.map(|namespace| Name::new(namespace, reference)).into_iter().collect(),
     };
-    let mut get =
-        |name: &Name| kind.in_both_groups().into_iter().find_map(|kind| context.reader.get(kind, name));
+    let mut get = |name: &Name| {
+        kind.in_both_groups().into_iter().find_map(|kind| context.reader.get::<Value>(kind, name))
+    };
     let found = names.into_iter().filter_map(|name| Some((get(&name)?, name)));
-    let found = found.min_by_key(|(input, _)| crate::inputs::created(input));
+    let found = found.min_by_key(|(input, _)| input.created);
     found.ok_or(format!("{reference} is no {} of Traefik in this cluster", kind.name()))
 }

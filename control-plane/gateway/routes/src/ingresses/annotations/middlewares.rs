@@ -3,13 +3,14 @@
 use super::template::Variables;
 use super::{MAX_COPIED, fixed_header, only_with_https, plain};
 use crate::Name;
-use crate::json::Fields;
+use crate::json::texts;
 use crate::table::{
     Answer, BasicAuth, Block, Cors, Filter, Header, HeaderTarget, Part, Pattern, RateLimit, Sources, Test,
     networks,
 };
 use http::StatusCode;
 use serde_json::Value;
+use skep_views::{FromTree, Text, TextMap, views};
 use std::sync::Arc;
 
 /// The prefixes of one `stripPrefix`, and the length of each.
@@ -55,6 +56,57 @@ const SECURITY_HEADERS: [(&str, &str, &str); 9] = [
     ("featurePolicy", "feature-policy", ""),
 ];
 
+views! {
+    struct BasicAuthSpec {
+        secret: Option<Text> = "secret",
+        realm: Text = "realm",
+        removes_header: bool = "removeHeader",
+    }
+
+    struct Buffering {
+        max_body: u64 = "maxRequestBodyBytes",
+    }
+
+    struct AllowList {
+        ranges: Box<[Text]> = "sourceRange",
+    }
+
+    struct StripPrefix {
+        prefixes: Box<[Text]> = "prefixes",
+    }
+
+    /// `redirectRegex` or `redirectScheme`.
+    struct RedirectSpec {
+        regex: Text = "regex",
+        replacement: Text = "replacement",
+        is_permanent: bool = "permanent",
+        scheme: Text = "scheme",
+        port: Option<Text> = "port",
+    }
+
+    /// `rateLimit` without its period, which is a number or a string.
+    struct RateLimitSpec {
+        average: Option<u32> = "average",
+        burst: u32 = "burst",
+    }
+
+    /// `headers` without the [`SECURITY_HEADERS`].
+    struct Headers {
+        of_request: TextMap = "customRequestHeaders",
+        of_response: TextMap = "customResponseHeaders",
+        sts_seconds: u64 = "stsSeconds",
+        sts_subdomains: bool = "stsIncludeSubdomains",
+        sts_preload: bool = "stsPreload",
+        forces_sts: bool = "forceSTSHeader",
+        origins: Box<[Text]> = "accessControlAllowOriginList",
+        methods: Box<[Text]> = "accessControlAllowMethods",
+        headers: Box<[Text]> = "accessControlAllowHeaders",
+        exposed: Box<[Text]> = "accessControlExposeHeaders",
+        credentials: bool = "accessControlAllowCredentials",
+        max_age: u32 = "accessControlMaxAge",
+    }
+}
+
 /// The kind, or the first of its fields, that is not fulfilled.
 pub(super) fn unknown_part(kind: &str, spec: &Value) -> Option<String> {
     let Some(((_, known), all)) = FIELDS.iter().find(|(name, _)| *name == kind).zip(spec.as_object()) else {
@@ -67,25 +119,32 @@ pub(super) fn unknown_part(kind: &str, spec: &Value) -> Option<String> {
 pub(super) fn filters(kind: &str, spec: &Value, namespace: &str) -> Option<Vec<Filter>> {
     Some(match kind {
         "basicAuth" => {
-            let secret = Name::new(namespace, spec["secret"].as_str()?);
-            let auth = BasicAuth::new(secret, false, spec.text("realm"))?;
-            vec![Filter::BasicAuth(Arc::new(BasicAuth { is_passed: spec["removeHeader"] != true, ..auth }))]
+            let BasicAuthSpec { secret, realm, removes_header } = FromTree::from_tree(spec);
+            let auth = BasicAuth::new(Name::new(namespace, &secret?), false, &realm)?;
+            vec![Filter::BasicAuth(Arc::new(BasicAuth { is_passed: !removes_header, ..auth }))]
         }
-        "buffering" => Vec::from_iter(
-            spec.number("maxRequestBodyBytes").filter(|bytes| *bytes > 0).map(Filter::BodyLimit),
-        ),
+        "buffering" => match Buffering::from_tree(spec).max_body {
+            0 => Vec::new(),
+            bytes => vec![Filter::BodyLimit(bytes)],
+        },
         "compress" => Vec::new(),
         "headers" => headers(spec)?,
         "ipAllowList" | "ipWhiteList" => {
-            let allowed = networks(&spec.texts("sourceRange").join(","))?;
+            let allowed = networks(&texts(&AllowList::from_tree(spec).ranges).join(","))?;
             vec![Filter::Sources(Arc::new(Sources { allowed, denied: Vec::new() }))]
         }
+        // A view would take a limit of another type for none.
         "rateLimit" if spec["average"].is_null() || spec["average"] == 0 => Vec::new(),
         "rateLimit" => vec![rate_limit(spec)?],
-        "redirectRegex" => vec![redirect(spec)?],
-        "redirectScheme" if spec["scheme"] == "https" && spec.text_or("port", "443") == "443" => Vec::new(),
-        "stripPrefix" if spec.items("prefixes").len() <= MAX_PREFIXES.0 => {
-            spec.texts("prefixes").into_iter().map(strip_prefix).collect::<Option<_>>()?
+        "redirectRegex" => vec![redirect(&RedirectSpec::from_tree(spec))?],
+        "redirectScheme" => {
+            let RedirectSpec { scheme, port, .. } = FromTree::from_tree(spec);
+            (scheme == "https" && port.is_none_or(|port| port == "443")).then(Vec::new)?
+        }
+        "stripPrefix" => {
+            let prefixes =
+                Some(StripPrefix::from_tree(spec).prefixes).filter(|all| all.len() <= MAX_PREFIXES.0)?;
+            prefixes.iter().map(|prefix| strip_prefix(prefix)).collect::<Option<_>>()?
         }
         _ => return None,
     })
@@ -102,77 +161,70 @@ fn strip_prefix(prefix: &str) -> Option<Filter> {
 }
 
 fn rate_limit(spec: &Value) -> Option<Filter> {
-    let period = spec["period"].as_u64().map_or(spec.text_or("period", "1").to_owned(), |n| n.to_string());
+    let (RateLimitSpec { average, burst }, period) = (FromTree::from_tree(spec), &spec["period"]);
+    let period = period.as_u64().map_or(period.as_str().unwrap_or("1").to_owned(), |n| n.to_string());
     let units = [('s', 1), ('m', 60), ('h', 3600)];
     let scaled = units.into_iter().find_map(|(unit, factor)| Some((period.strip_suffix(unit)?, factor)));
     let (count, factor) = scaled.unwrap_or((&period, 1));
     Some(Filter::RateLimit(RateLimit {
-        requests: spec.number("average")?,
+        requests: average?,
         seconds: count.parse::<u32>().ok()?.checked_mul(factor).filter(|seconds| *seconds > 0)?,
-        burst: spec.number("burst").unwrap_or(1_u32).max(1),
+        burst: burst.max(1),
         is_per_client: true,
         status: StatusCode::TOO_MANY_REQUESTS,
     }))
 }
 
 /// The expression replaces the part of the URL that it matches, which has to be the beginning.
-fn redirect(spec: &Value) -> Option<Filter> {
-    let text = spec.text("regex");
+fn redirect(spec: &RedirectSpec) -> Option<Filter> {
+    let text = spec.regex.as_str();
     let begins = ["^", "http", "(http"].iter().any(|start| text.starts_with(start));
     let pattern =
         Pattern::new(&format!("^(?:{text})(.*)")).ok().filter(|_| begins && text.len() <= MAX_COPIED)?;
     let rest = Some(pattern.0.captures_len() - 1).filter(|group| *group <= 9)?;
-    let mut target = Variables::default().read_line(spec.text("replacement")).ok()?.into_vec();
+    let mut target = Variables::default().read_line(&spec.replacement).ok()?.into_vec();
     if !target.iter().all(|part| matches!(part, Part::Text(_) | Part::Capture(1..))) {
         return None;
     }
     target.push(Part::Capture(rest));
-    let status = if spec["permanent"] == true {
-        StatusCode::PERMANENT_REDIRECT
-    } else {
-        StatusCode::TEMPORARY_REDIRECT
-    };
+    let status =
+        if spec.is_permanent { StatusCode::PERMANENT_REDIRECT } else { StatusCode::TEMPORARY_REDIRECT };
     let url = [Part::Scheme, Part::Text("://".to_owned()), Part::Authority, Part::Target];
     let answer = Filter::Answer(Arc::new(Answer { status, text: target.into() }));
     Some(Block::filter(Some(Test::Matches(url.into(), pattern)), false, vec![answer]))
 }
 
-fn headers(spec: &Value) -> Option<Vec<Filter>> {
-    let custom = |field: &str, place| {
-        let all = spec[field].as_object().into_iter().flatten();
-        all.map(move |(name, value)| (name.as_str(), value.as_str().unwrap_or_default(), place))
-    };
+fn headers(tree: &Value) -> Option<Vec<Filter>> {
+    let spec = Headers::from_tree(tree);
     let security = SECURITY_HEADERS.into_iter().filter_map(|(field, name, text)| {
-        let text = if spec[field] == true { text } else { spec.text(field) };
+        let text = if tree[field] == true { text } else { tree[field].as_str()? };
         (!text.is_empty()).then_some((name, text, HeaderTarget::Response))
     });
-    let all = custom("customRequestHeaders", HeaderTarget::Request)
-        .chain(custom("customResponseHeaders", HeaderTarget::Response))
-        .chain(security);
+    let custom = [(&spec.of_request, HeaderTarget::Request), (&spec.of_response, HeaderTarget::Response)];
+    let custom =
+        custom.into_iter().flat_map(|(all, place)| all.iter().map(move |(name, text)| (name, text, place)));
+    let all = custom.chain(security);
     let filter = |(number, (name, text, place)): (usize, (&str, &str, _))| {
         fixed_header(name, text, place).filter(|_| number < MAX_HEADERS.0 && text.len() <= MAX_HEADERS.1)
     };
     let mut filters: Vec<Filter> = all.enumerate().map(filter).collect::<Option<_>>()?;
-    if let Some(seconds @ 1..) = spec.number::<u64>("stsSeconds") {
-        let part = |field: &str, text| if spec[field] == true { text } else { "" };
-        let (below, preload) =
-            (part("stsIncludeSubdomains", "; includeSubDomains"), part("stsPreload", "; preload"));
+    if let seconds @ 1.. = spec.sts_seconds {
+        let below = if spec.sts_subdomains { "; includeSubDomains" } else { "" };
+        let preload = if spec.sts_preload { "; preload" } else { "" };
         let text = format!("max-age={seconds}{below}{preload}");
         let header = fixed_header("strict-transport-security", &text, HeaderTarget::Response)?;
-        filters.push(if spec["forceSTSHeader"] == true { header } else { only_with_https(header) });
+        filters.push(if spec.forces_sts { header } else { only_with_https(header) });
     }
-    let origins: Vec<String> =
-        spec.texts("accessControlAllowOriginList").into_iter().map(Cors::origin).collect();
+    let origins: Vec<String> = spec.origins.iter().map(Text::as_str).map(Cors::origin).collect();
     if !origins.is_empty() {
-        let names = |field| plain(&spec.texts(field).join(",")).filter(|names| !names.is_empty());
+        let names = |all: &[Text]| plain(&texts(all).join(",")).filter(|names| !names.is_empty());
         filters.push(Filter::Cors(Arc::new(Cors {
-            methods: names("accessControlAllowMethods"),
-            headers: names("accessControlAllowHeaders"),
-            exposed: names("accessControlExposeHeaders"),
+            methods: names(&spec.methods),
+            headers: names(&spec.headers),
+            exposed: names(&spec.exposed),
             // As for the annotations of ingress-nginx.
-            credentials: spec["accessControlAllowCredentials"] == true
-                && !origins.iter().any(|one| one == "*"),
-            max_age: spec.number("accessControlMaxAge").unwrap_or_default(),
+            credentials: spec.credentials && !origins.iter().any(|one| one == "*"),
+            max_age: spec.max_age,
             origins,
         })));
     }

@@ -16,8 +16,9 @@ pub(super) use snippet::Location as SnippetLocation;
 use super::Implied;
 use crate::class::{AUTH_CA, Class};
 use crate::controllers::is_of_controller;
-use crate::inputs::{ACME, NGINX_PREFIX, OWN_PREFIX, Reader, is_acme};
-use crate::json::{Fields, list};
+use crate::input::{AnnotationMap, IngressInput};
+use crate::inputs::{ACME, NGINX_PREFIX, OWN_PREFIX, Reader};
+use crate::json::list;
 use crate::pod::{CLASS, HSTS, HTTPS_REDIRECT, VERIFY_SERVERS};
 use crate::problem::Problem;
 use crate::services::TRAEFIK_PREFIX;
@@ -29,7 +30,6 @@ use crate::table::{
 use crate::{Name, rate_limit};
 use foreign::{Foreign, MIDDLEWARES, Router};
 use http::{HeaderName, HeaderValue, StatusCode, Uri};
-use serde_json::Value;
 use skep_object::names::dns1123_subdomain;
 use skep_object::well_known::INGRESS_CLASS;
 use snippet::{Snippet, Snippets};
@@ -60,7 +60,7 @@ const OF_HOST: [&str; 2] = ["auth-tls-secret", "server-snippet"];
 /// An Ingress, and what its annotations may refer to.
 pub(super) struct Context<'a, 'r> {
     pub(super) name: &'a Name,
-    pub(super) input: &'a Value,
+    pub(super) input: &'a IngressInput,
     pub(super) class: Class<'a>,
     pub(super) reader: &'a mut Reader<'r>,
 }
@@ -134,8 +134,8 @@ pub(super) struct Canary {
 struct Annotations<'a>(BTreeMap<&'a str, &'a str>);
 
 /// The annotations of an Ingress, and the defaults of its class.
-pub(super) fn with_defaults(own: &Value, class: Class) -> Value {
-    let has = |name: &str| own.get(format!("{NGINX_PREFIX}{name}"));
+pub(super) fn with_defaults(own: &AnnotationMap, class: Class) -> AnnotationMap {
+    let has = |name: &str| own.get(&format!("{NGINX_PREFIX}{name}"));
     // Annotations that belong together come from the same object.
     let has_login =
         has("auth-url").is_some() || has("enable-global-auth").is_some_and(|value| value == "false");
@@ -145,34 +145,27 @@ pub(super) fn with_defaults(own: &Value, class: Class) -> Value {
         "auth-url" | "auth-method" | "auth-response-headers" | "auth-snippet" | AUTH_CA => has_login,
         name => has_login && name.starts_with("auth-signin"),
     };
-    let mut all: Value = class.defaults().filter(|(key, _)| !is_replaced(key)).collect();
-    own.as_object().into_iter().flatten().for_each(|(key, value)| all[key] = value.clone());
-    all
-}
-
-/// The class that an Ingress names; empty for none.
-fn class_name(input: &Value) -> &str {
-    input["spec"].text_or("ingressClassName", input["annotations"].text(INGRESS_CLASS))
+    class.defaults().filter(|(key, _)| !is_replaced(key)).chain(own.iter()).collect()
 }
 
 /// Whether an Ingress was written for a controller, by the name of its class or by one of its own annotations.
-fn is_for(input: &Value, controller: &str, is_own: impl Fn(&str, &Value) -> bool) -> bool {
-    let mut annotations = input["annotations"].as_object().into_iter().flatten();
-    class_name(input).contains(controller) || annotations.any(|(key, value)| is_own(key, value))
+fn is_for(input: &IngressInput, controller: &str, is_own: impl Fn(&str, &str) -> bool) -> bool {
+    input.class_name().is_some_and(|class| class.contains(controller))
+        || input.annotations.iter().any(|(key, value)| is_own(key, value))
 }
 
-pub(super) fn is_for_nginx(input: &Value) -> bool {
-    is_for(input, "nginx", |key, value| key.starts_with(NGINX_PREFIX) && value != "")
+pub(super) fn is_for_nginx(input: &IngressInput) -> bool {
+    is_for(input, "nginx", |key, value| key.starts_with(NGINX_PREFIX) && !value.is_empty())
 }
 
 /// An empty annotation counts, too.
-pub(super) fn is_for_traefik(input: &Value) -> bool {
+pub(super) fn is_for_traefik(input: &IngressInput) -> bool {
     is_for(input, "traefik", |key, _| key.starts_with(TRAEFIK_PREFIX))
 }
 
 /// Whether servers are verified without being asked for.
-pub(super) fn verifies_servers(input: &Value) -> bool {
-    input["annotations"][VERIFY_SERVERS] != "false"
+pub(super) fn verifies_servers(input: &IngressInput) -> bool {
+    input.annotations.get(VERIFY_SERVERS) != Some("false")
 }
 
 /// Reads the annotations of an Ingress, and adds warnings about the ignored ones. Without settings, the Ingress is refused.
@@ -182,8 +175,7 @@ pub(super) fn read(
     warnings: &mut Vec<Problem>,
 ) -> (Switches, Result<Settings, String>) {
     let input = context.input;
-    let all = input["annotations"].as_object().into_iter().flatten();
-    let all = all.filter_map(|(key, value)| Some((&**key, value.as_str()?.trim())));
+    let all = input.annotations.iter().map(|(key, value)| (key, value.trim()));
     // An empty value counts as missing, but an empty list of clients admits nobody.
     let all = all.filter(|(key, value)| !value.is_empty() || key.ends_with("list-source-range"));
     let (mut nginx, mut others, mut ignored) = (Annotations(BTreeMap::new()), BTreeMap::new(), Vec::new());
@@ -239,8 +231,7 @@ pub(super) fn read(
 
 /// Whether an Ingress has further annotations than those of a canary and of its class.
 fn has_own_guards(context: &Context<'_, '_>) -> bool {
-    let mut annotations = context.input["annotations"].as_object().into_iter().flatten();
-    annotations.any(|(key, value)| {
+    context.input.annotations.iter().any(|(key, value)| {
         !key.contains("/canary") && key != INGRESS_CLASS && context.class.0.get(key) != Some(value)
     })
 }
@@ -376,17 +367,16 @@ impl<'a> Annotations<'a> {
             .map_err(|fault| format!("{NGINX_PREFIX}{key} {fault}"))
     }
 
-    fn switches(&mut self, is_for_nginx: bool, foreign: &Foreign, input: &Value) -> Switches {
+    fn switches(&mut self, is_for_nginx: bool, foreign: &Foreign, input: &IngressInput) -> Switches {
         let Foreign { is_secure, router, .. } = *foreign;
-        let (spec, is_acme) = (&input["spec"], is_acme(input));
-        let mut paths = spec.items("rules").iter().flat_map(|rule| rule["http"].items("paths"));
+        let is_acme = input.annotations.is_true(ACME);
         let rewrites =
-            self.0.get("rewrite-target").is_some_and(|target| paths.any(|one| one["path"] != *target));
-        let own = input["annotations"].text(HTTPS_REDIRECT).parse::<bool>().ok();
+            self.0.get("rewrite-target").is_some_and(|target| input.paths().any(|one| one.path != *target));
+        let own = input.annotations.text(HTTPS_REDIRECT).parse::<bool>().ok();
         let asked = self.switch("ssl-redirect").or(own).or((is_for_nginx || is_acme).then_some(true));
         let redirects = asked.unwrap_or(!foreign.allows_plain);
         // Skep's own class borrows the annotations of ingress-nginx, and charts often have those of several controllers.
-        let class = class_name(input);
+        let class = input.class_name().unwrap_or_default();
         let was_of_nginx =
             class.contains("nginx") || is_for_nginx && class != CLASS && !is_for_traefik(input);
         let is_forced = self.switch("force-ssl-redirect") == Some(true) || is_secure;
@@ -442,7 +432,7 @@ impl<'a> Annotations<'a> {
         Ok(sources
             .into_iter()
             .chain(limits)
-            .chain(rate_limit::filters(context.input)?)
+            .chain(rate_limit::filters(&context.input.annotations)?)
             .chain(cors)
             .chain(logins)
             .collect())
@@ -461,9 +451,9 @@ impl<'a> Annotations<'a> {
         let of_host = self.client_certificate(context)?.into_iter().chain(server.take_filters()).collect();
         // A canary has the settings of its main Ingress.
         let (input, has_defaults) = (context.input, switches.was_of_nginx && !switches.is_canary);
-        let has_tls = switches.is_acme || !input["spec"].items("tls").is_empty();
+        let has_tls = switches.is_acme || !input.spec.tls.is_empty();
         let mut implied = BTreeSet::new();
-        let strict = input["annotations"][HSTS].as_str().or_else(|| {
+        let strict = input.annotations.get(HSTS).or_else(|| {
             (has_defaults && has_tls).then_some(NGINX_HSTS).inspect(|_| _ = implied.insert(Implied::Hsts))
         });
         let strict = hsts(strict.unwrap_or_default().trim())?;
@@ -660,7 +650,10 @@ pub(super) fn cookie_attribute(text: &str) -> Option<String> {
 mod tests {
     #[test]
     fn empty_annotation_marks_an_ingress_only_for_traefik() {
-        let input = |prefix: &str| serde_json::json!({"annotations": {format!("{prefix}a"): ""}});
+        let input = |prefix: &str| super::IngressInput {
+            annotations: [(&*format!("{prefix}a"), "")].into_iter().collect(),
+            ..Default::default()
+        };
         assert!(
             super::is_for_traefik(&input(super::TRAEFIK_PREFIX))
                 && !super::is_for_nginx(&input(super::NGINX_PREFIX))

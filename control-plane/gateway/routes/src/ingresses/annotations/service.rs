@@ -52,8 +52,7 @@ impl ServiceSettings {
                     let (input, name) = referenced(Kind::ServersTransport, reference, None, context)
                         .map_err(|fault| format!("{fault}; create it, or remove {key}"))?;
                     let own = &context.name.namespace;
-                    settings.tls =
-                        Some(tls::of_transport(&name, &input["spec"], own, &mut settings.ignored)?);
+                    settings.tls = Some(tls::of_transport(&name, &input.spec, own, &mut settings.ignored)?);
                 }
                 // Their own controllers read these only from Ingresses.
                 _ if key.starts_with(NGINX_PREFIX) || of_traefik.starts_with("router.") => {

@@ -3,10 +3,11 @@
 use super::{Annotations, Context, Implied, invalid, verifies_servers};
 use crate::Name;
 use crate::class::{AUTH_CA, SHARED_SECRETS};
-use crate::json::Fields;
+use crate::json::{items, texts};
 use crate::table::{BackendTls, Trust};
 use serde_json::Value;
 use skep_object::names::dns1123_subdomain;
+use skep_views::{FromTree, Text, views};
 use std::collections::BTreeSet;
 
 /// The Secrets with CAs that one ServersTransport may name.
@@ -14,6 +15,23 @@ const MAX_AUTHORITIES: usize = 8;
 
 /// The fields of a ServersTransport that are fulfilled or lose nothing.
 const OF_TRANSPORT: &str = "certificatesSecrets disableHTTP2 insecureSkipVerify maxIdleConnsPerHost rootCAs rootCAsSecrets serverName";
+
+views! {
+    /// The field `tls` of `forwardAuth`.
+    struct AuthTls {
+        skips_verification: bool = "insecureSkipVerify",
+        authority: Text = "caSecret",
+        certificate: Text = "certSecret",
+    }
+
+    /// A ServersTransport without `rootCAs`, whose entries are validated.
+    struct Transport {
+        skips_verification: bool = "insecureSkipVerify",
+        authorities: Box<[Text]> = "rootCAsSecrets",
+        certificates: Box<[Text]> = "certificatesSecrets",
+        server_name: Text = "serverName",
+    }
+}
 
 /// The fields of an object that are not among some names.
 pub(super) fn other_fields<'a>(spec: &'a Value, known: &'a str) -> impl Iterator<Item = &'a str> {
@@ -53,7 +71,7 @@ pub(super) fn of_auth_url(
     context: &Context<'_, '_>,
     implied: &mut BTreeSet<Implied>,
 ) -> Result<BackendTls, String> {
-    let trust = match context.input["annotations"].text(AUTH_CA).trim() {
+    let trust = match context.input.annotations.text(AUTH_CA).trim() {
         "" if is_https && !is_service && verifies_servers(context.input) => {
             implied.insert(Implied::Verification);
             Trust::system()
@@ -70,9 +88,14 @@ pub(super) fn of_auth_url(
 }
 
 /// Traefik verifies by default, with the system's CAs unless there are others.
-fn of_traefik(spec: &Value, namespace: &str, authorities: &[&str], certificate: Option<&str>) -> BackendTls {
+fn of_traefik(
+    skips_verification: bool,
+    namespace: &str,
+    authorities: &[&str],
+    certificate: Option<&str>,
+) -> BackendTls {
     let trust = match authorities {
-        _ if spec["insecureSkipVerify"] == true => Trust::Anybody,
+        _ if skips_verification => Trust::Anybody,
         [] => Trust::system(),
         names => Trust::Secrets(names.iter().map(|name| Name::new(namespace, name)).collect()),
     };
@@ -85,9 +108,11 @@ fn of_traefik(spec: &Value, namespace: &str, authorities: &[&str], certificate: 
 
 /// The field `tls` of `forwardAuth`; none if it has an unknown field.
 pub(super) fn of_forward_auth(spec: &Value, namespace: &str) -> Option<BackendTls> {
-    let named = |field: &str| spec[field].as_str().filter(|name| !name.is_empty());
+    let tls = AuthTls::from_tree(spec);
+    let [authority, certificate] =
+        [&tls.authority, &tls.certificate].map(|name| Some(name.as_str()).filter(|name| !name.is_empty()));
     let is_known = other_fields(spec, "caOptional caSecret certSecret insecureSkipVerify").next().is_none();
-    is_known.then(|| of_traefik(spec, namespace, named("caSecret").as_slice(), named("certSecret")))
+    is_known.then(|| of_traefik(tls.skips_verification, namespace, authority.as_slice(), certificate))
 }
 
 /// A ServersTransport for an Ingress in the namespace `own`. Adds the fields without effect to `ignored`.
@@ -105,23 +130,29 @@ pub(super) fn of_transport(
             _ => return Err(fault(&format!("`{field}`"))),
         }
     }
-    let mut authorities = spec.texts("rootCAsSecrets");
-    for entry in spec.items("rootCAs") {
+    let transport = Transport::from_tree(spec);
+    let mut authorities = texts(&transport.authorities);
+    for entry in items(&spec["rootCAs"]) {
         authorities.push(entry["secret"].as_str().ok_or_else(|| fault("a CA that is not in a Secret"))?);
     }
-    let certificates = spec.texts("certificatesSecrets");
+    let certificates = texts(&transport.certificates);
     if authorities.len() > MAX_AUTHORITIES || certificates.len() > 1 {
         return Err(fault(&format!("several certificates or more than {MAX_AUTHORITIES} CAs")));
     }
     if !certificates.is_empty() && *name.namespace != *own {
         return Err(fault("a certificate outside the namespace of the Ingress"));
     }
-    let server_name = match spec.text("serverName") {
+    let server_name = match transport.server_name.as_str() {
         "" => String::new(),
         text => host_name(text).ok_or_else(|| fault("a serverName that is no host name"))?,
     };
     Ok(BackendTls {
         server_name,
-        ..of_traefik(spec, &name.namespace, &authorities, certificates.first().copied())
+        ..of_traefik(
+            transport.skips_verification,
+            &name.namespace,
+            &authorities,
+            certificates.first().copied(),
+        )
     })
 }
