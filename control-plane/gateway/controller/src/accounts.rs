@@ -12,6 +12,7 @@ use skep_acme::{Account, Failure, Holder};
 use skep_client::{Client, ClientExt as _, WriteOptions};
 use skep_routes::{Name, pod};
 use skep_views::collections::SECRETS;
+use skep_views::{Secret, View};
 use std::collections::HashMap;
 use std::sync::Arc;
 
@@ -42,7 +43,7 @@ impl Accounts {
                 .find(&SECRETS.item(namespace, name))
                 .await
                 .with_context(|| format!("cannot read the Secret {namespace}/{name}"));
-            found.map(|found| found.map(|secret| secret.value()))
+            found.map(|found| found.map(|secret| Secret::decode(&secret)))
         };
         let settings = find(pod::NAMESPACE, HOLDER).await?.unwrap_or_default();
         let text = |key| {

@@ -19,6 +19,7 @@ use skep_object::well_known::GATEWAY_MANAGED;
 use skep_routes::control::{Order, is_managed};
 use skep_routes::{Kind, Name, pod};
 use skep_views::collections::SECRETS;
+use skep_views::{Secret, View};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -103,8 +104,8 @@ pub fn expose_certificates(out: &mut Exposition) {
     });
 }
 
-pub(super) fn decoded(secret: &Value, key: &str) -> Vec<u8> {
-    STANDARD.decode(secret["data"][key].as_str().unwrap_or_default()).unwrap_or_default()
+pub(super) fn decoded(secret: &Secret, key: &str) -> Vec<u8> {
+    STANDARD.decode(secret.data.get(key).unwrap_or_default()).unwrap_or_default()
 }
 
 pub(super) fn new_secret(name: &Name, kind: &str, data: Value) -> Value {
@@ -158,10 +159,9 @@ impl Controller {
         // The informer may not have the last certificate yet.
         let secret = self.client.find(&SECRETS.item(&key.namespace, &key.name)).await?;
         let is_foreign = secret.as_deref().is_some_and(|secret| !is_managed(secret));
-        let secret = secret.filter(|_| !is_foreign).map(|secret| secret.value()).unwrap_or_default();
-        let setback: Option<Setback> = secret["metadata"]["annotations"][SETBACK]
-            .as_str()
-            .and_then(|text| serde_json::from_str(text).ok());
+        let secret = secret.filter(|_| !is_foreign).map(|secret| Secret::decode(&secret)).unwrap_or_default();
+        let setback: Option<Setback> =
+            secret.metadata.annotations.get(SETBACK).and_then(|text| serde_json::from_str(text).ok());
         let forget = || async {
             let stored = self.store(&name, forget_failure).await;
             stored.map_err(|failure| skep_object::Status::internal(failure.message))
@@ -214,8 +214,8 @@ impl Controller {
     }
 
     /// The certificate in a Secret with its issuer's advice, if the present ACME server has issued it.
-    async fn certificate(&self, secret: &Value, known: &mut Known) -> Certificate {
-        let is_own = secret["metadata"]["annotations"][ISSUER] == *self.acme_directory;
+    async fn certificate(&self, secret: &Secret, known: &mut Known) -> Certificate {
+        let is_own = secret.metadata.annotations.get(ISSUER) == Some(&*self.acme_directory);
         let mut certificate =
             if is_own { Certificate::new(&decoded(secret, "tls.crt")) } else { Certificate::default() };
         let is_same = std::mem::replace(&mut known.end, certificate.end) == certificate.end;
@@ -240,7 +240,7 @@ impl Controller {
         &self,
         name: &Name,
         order: &Order,
-        secret: &Value,
+        secret: &Secret,
         former: Certificate,
         last: Option<Setback>,
     ) {

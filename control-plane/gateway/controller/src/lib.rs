@@ -22,6 +22,7 @@ use skep_object::{Object, Status};
 use skep_routes::control::{Cluster, STATUS_MANAGER, Task, is_managed, made, released, reported};
 use skep_routes::{Kind, Name, Plan, Problem, pod};
 use skep_views::collections::{ENDPOINT_SLICES, NAMESPACES, SERVICE_ACCOUNTS};
+use skep_views::{FromTree, Header};
 use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
@@ -308,8 +309,8 @@ impl Controller {
         if !self.informers.lock().contains_key(collection) {
             return Ok(None);
         }
-        let field = |key: &str| tree["metadata"][key].as_str().unwrap_or_default();
-        let name = Name::new(field("namespace"), field("name"));
+        let metadata = Header::from_tree(&tree).metadata;
+        let name = Name::new(&metadata.namespace, &metadata.name);
         let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(&tree);
         match self.get(collection, &name) {
             Some(existing) if before.contains(&(hash, existing.revision())) => {
