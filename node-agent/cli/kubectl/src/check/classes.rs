@@ -3,27 +3,34 @@
 use super::former::Former;
 use super::{ALLOWLISTS, NGINX};
 use serde_json::{Value, json};
+use skep_object::Object;
 use skep_object::well_known::INGRESS_CLASS;
-use skep_routes::{Exposure, INNER, Implied, Key, Problem, has_word, is_of_controller, pod};
+use skep_routes::{DEFAULT_CLASS, Exposure, INNER, Implied, Key, Problem, has_word, is_of_controller, pod};
+use skep_views::ingress::{Ingress, IngressClass};
+use skep_views::{Present, Text, TextMap, View, views};
 use std::collections::{BTreeMap, BTreeSet};
 
-const DEFAULT_CLASS: &str = "ingressclass.kubernetes.io/is-default-class";
 /// Skep's own class. Ingresses that name none have it, unless another one is the default.
 pub(super) const OWN_CLASS: &str = pod::CLASS;
 /// The words in the names of classes for the internet.
 const OUTER: &str = "ext extern external internet pub public skep wan";
 
-pub(super) fn named_class(ingress: &Value) -> Option<&str> {
-    ingress["spec"]["ingressClassName"]
-        .as_str()
-        .or(ingress["metadata"]["annotations"][INGRESS_CLASS].as_str())
+views! {
+    /// The field of an IngressClass that the shared view lacks.
+    struct Parameters: View {
+        of_class: Option<Present> = "spec" / "parameters",
+    }
+}
+
+pub(super) fn named_class(ingress: &Ingress) -> Option<&str> {
+    ingress.spec.class_name.as_deref().or(ingress.metadata.annotations.get(INGRESS_CLASS))
 }
 
 pub(super) struct Class {
     pub(super) name: String,
-    uid: Value,
-    controller: String,
-    annotations: Value,
+    uid: Text,
+    controller: Text,
+    annotations: TextMap,
     has_parameters: bool,
     is_checked: bool,
 }
@@ -73,12 +80,12 @@ impl Class {
 
     /// Whether it has an annotation of ingress-nginx.
     fn has(&self, name: &str) -> bool {
-        self.annotations.get(format!("{NGINX}{name}")).is_some()
+        self.annotations.get(&format!("{NGINX}{name}")).is_some()
     }
 
     /// A message for each part of the class that the gateway does not read.
     pub(super) fn unread(&self) -> impl Iterator<Item = String> {
-        let keys = self.annotations.as_object().into_iter().flatten().map(|(key, _)| key.as_str());
+        let keys = self.annotations.iter().map(|(key, _)| key);
         let parts = keys
             .filter(|key| is_of_controller(key) && !key.starts_with(NGINX))
             .chain(self.has_parameters.then_some("spec.parameters"));
@@ -96,37 +103,32 @@ pub(super) struct Classes {
 impl Classes {
     /// Those in `only`, or else all, are checked and get further annotations.
     pub(super) fn new(
-        mut existing: Vec<Value>,
+        existing: Vec<&Object>,
         used: BTreeSet<Option<String>>,
         only: &[String],
         annotations: &[(String, String)],
     ) -> Self {
-        // Of several default classes, the newest counts.
-        existing.sort_by_cached_key(|tree| tree["metadata"]["creationTimestamp"].to_string());
-        let default = existing.iter().rfind(|tree| tree["metadata"]["annotations"][DEFAULT_CLASS] == "true");
+        let mut existing = Vec::from_iter(
+            existing.into_iter().map(|one| (IngressClass::decode(one), Parameters::decode(one))),
+        );
+        // Of several default classes, the newest counts. One in a file is still to be created.
+        existing.sort_by_key(|(class, _)| {
+            (class.metadata.creation_timestamp.is_none(), class.metadata.creation_timestamp)
+        });
         let default =
-            default.and_then(|tree| tree["metadata"]["name"].as_str()).unwrap_or(OWN_CLASS).to_owned();
+            existing.iter().rfind(|(class, _)| class.metadata.annotations.get(DEFAULT_CLASS) == Some("true"));
+        let default = default.map_or(OWN_CLASS, |(class, _)| &class.metadata.name).to_owned();
         let class = |name: String| {
-            let mut tree =
-                existing.iter().find(|tree| tree["metadata"]["name"] == name).cloned().unwrap_or_default();
-            let (mut all, is_checked) =
-                (tree["metadata"]["annotations"].take(), only.is_empty() || only.contains(&name));
-            all[DEFAULT_CLASS] = (name == default).to_string().into();
-            annotations
-                .iter()
-                .filter(|_| is_checked)
-                .for_each(|(key, value)| all[key] = value.as_str().into());
-            let controller = tree["spec"]["controller"].as_str().unwrap_or_default().to_owned();
+            let found = existing.iter().find(|(class, _)| class.metadata.name == *name);
+            let (IngressClass { metadata, controller }, parameters) = found.cloned().unwrap_or_default();
+            let is_checked = only.is_empty() || only.contains(&name);
+            let mut all = BTreeMap::from_iter(metadata.annotations.iter());
+            all.insert(DEFAULT_CLASS, if name == default { "true" } else { "false" });
+            all.extend(annotations.iter().filter(|_| is_checked).map(|(key, value)| (&**key, &**value)));
+            let (annotations, has_parameters) = (all.into_iter().collect(), parameters.of_class.is_some());
             (
                 name.clone(),
-                Class {
-                    name,
-                    uid: tree["metadata"]["uid"].as_str().unwrap_or_default().into(),
-                    controller,
-                    annotations: all,
-                    has_parameters: tree["spec"]["parameters"].is_object(),
-                    is_checked,
-                },
+                Class { name, uid: metadata.uid, controller, annotations, has_parameters, is_checked },
             )
         };
         Classes {
@@ -140,7 +142,7 @@ impl Classes {
     }
 
     /// The class of an Ingress that may have had another controller.
-    pub(super) fn former_of(&self, ingress: &Value) -> Option<&Class> {
+    pub(super) fn former_of(&self, ingress: &Ingress) -> Option<&Class> {
         match named_class(ingress) {
             Some(OWN_CLASS) => None,
             named => self.all.get(named.unwrap_or(&self.default)),
@@ -162,19 +164,19 @@ impl Classes {
     pub(super) fn losses(
         &self,
         key: &Key,
-        ingress: &Value,
+        ingress: &Ingress,
         exposure: &Exposure<'_>,
         implied: &[Implied],
         former: &Former,
     ) -> Vec<Problem> {
         let Some(class) = self.former_of(ingress) else { return Vec::new() };
-        let (name, own) = (&class.name, &ingress["metadata"]["annotations"]);
+        let (name, own) = (&class.name, &ingress.metadata.annotations);
         let has =
-            |annotation: &str| class.has(annotation) || own.get(format!("{NGINX}{annotation}")).is_some();
+            |annotation: &str| class.has(annotation) || own.get(&format!("{NGINX}{annotation}")).is_some();
         let mut problems = former.lost(|program| class.may_be_of(program), own, &class.annotations);
         // Once the class is Skep's, only its name or the annotations of an Ingress tell that it was of ingress-nginx.
         let has_hsts = implied.contains(&Implied::Hsts)
-            || ingress["spec"]["tls"].is_null()
+            || ingress.spec.tls.is_empty()
             || [own, &class.annotations].iter().any(|all| all.get(pod::HSTS).is_some());
         let has_limit = implied.contains(&Implied::BodyLimit) || has("proxy-body-size") || has("canary");
         if class.is_of("nginx") && !name.contains("nginx") && !(has_hsts && has_limit) {
@@ -185,7 +187,7 @@ impl Classes {
             );
             problems.push(Problem { reason: "SettingLost", message });
         }
-        let is_accepted = class.annotations[pod::SHARED_ADDRESS] == "true";
+        let is_accepted = class.annotations.get(pod::SHARED_ADDRESS) == Some("true");
         if exposure.unguarded.contains(key) && self.may_be_inner(class) && !is_accepted {
             let message = format!(
                 "The class {name} may be meant for an inner network, but any client of the shared address reaches this site; give the \

@@ -7,10 +7,37 @@ use http::Method;
 use skep_client::{Client as _, Collection, HttpClient, ListOptions};
 use skep_object::{GroupVersion, Status};
 use skep_routes::{Key, Kind, Plan};
+use skep_views::{FromTree, Text, views};
 use std::collections::BTreeSet;
 
 /// Objects on one page of a list.
 const PAGE: usize = 500;
+
+views! {
+    /// The answer at `/apis`.
+    struct Groups {
+        groups: Box<[Group]> = "groups",
+    }
+
+    struct Group {
+        versions: Box<[Version]> = "versions",
+    }
+
+    struct Version {
+        name: Text = "groupVersion",
+    }
+
+    /// The answer for one version of a group.
+    struct Resources {
+        resources: Box<[Resource]> = "resources",
+    }
+
+    struct Resource {
+        name: String = "name",
+        kind: String = "kind",
+        verbs: Box<[Text]> = "verbs",
+    }
+}
 
 /// Adds the objects of a collection.
 async fn take(
@@ -55,15 +82,12 @@ async fn try_take(
 async fn discover(client: &HttpClient) -> Result<Vec<(String, Collection)>, Status> {
     let (mut found, mut seen) = (Vec::new(), BTreeSet::new());
     let groups = client.json(Method::GET, "/apis", "", None).await?;
-    let versions = super::items(&groups["groups"]).flat_map(|group| super::items(&group["versions"]));
-    for version in versions.filter_map(|one| one["groupVersion"].as_str()).filter(|one| former::has_api(one))
-    {
+    let versions = Groups::from_tree(&groups).groups.into_iter().flat_map(|group| group.versions);
+    for version in versions.map(|one| one.name).filter(|one| former::has_api(one)) {
         let resources = client.json(Method::GET, &format!("/apis/{version}"), "", None).await?;
-        for resource in super::items(&resources["resources"]) {
-            let [kind, name] =
-                ["kind", "name"].map(|field| resource[field].as_str().unwrap_or_default().to_owned());
-            let group_version = GroupVersion::parse(version);
-            if super::items(&resource["verbs"]).any(|verb| verb == "list")
+        for Resource { name, kind, verbs } in Resources::from_tree(&resources).resources {
+            let group_version = GroupVersion::parse(&version);
+            if verbs.iter().any(|verb| verb == "list")
                 && seen.insert(format!("{name}.{}", group_version.group))
             {
                 found.push((kind, Collection { group_version, resource: name.into(), namespace: None }));

@@ -1,14 +1,29 @@
 //! Pure: what another ingress controller has besides Ingresses, namely its own kinds and its settings for all sites.
 
-use super::items;
 use super::sources::{Source, Sources, full_name};
 use super::verdict::UNCHECKED;
 use serde_json::Value;
 use skep_routes::Problem;
+use skep_views::{FromTree, Header, Text, TextMap, views};
 use std::collections::BTreeMap;
 
 /// So many objects of a kind are named.
 const MAX_NAMES: usize = 20;
+
+views! {
+    /// Where an IngressRoute of Traefik leads.
+    struct IngressRoute {
+        routes: Box<[Route]> = "spec" / "routes",
+    }
+
+    struct Route {
+        services: Box<[RouteService]> = "services",
+    }
+
+    struct RouteService {
+        name: Text = "name",
+    }
+}
 
 /// The first names of a list.
 pub(super) fn some_of(names: &[String]) -> String {
@@ -32,12 +47,12 @@ pub(super) struct Former {
 
 impl Former {
     /// Takes an object that the gateway does not serve, if it belongs to an ingress controller.
-    pub(super) fn add(&mut self, tree: &Value) {
-        let [kind, version] = ["kind", "apiVersion"].map(|key| tree[key].as_str().unwrap_or_default());
+    pub(super) fn add(&mut self, header: &Header, tree: &Value) {
+        let Header { kind, api_version: version, .. } = header;
         if has_api(version) && !is_dashboard(tree) {
-            self.unserved.entry(format!("{kind} of {version}")).or_default().push(full_name(tree));
+            self.unserved.entry(format!("{kind} of {version}")).or_default().push(full_name(header));
         } else {
-            self.sources.add(tree);
+            self.sources.add(header, tree);
         }
     }
 
@@ -89,8 +104,8 @@ impl Former {
     pub(super) fn lost(
         &self,
         may_have_served: impl Fn(&str) -> bool,
-        own: &Value,
-        class: &Value,
+        own: &TextMap,
+        class: &TextMap,
     ) -> Vec<Problem> {
         let mut problems = Vec::new();
         for Source { object, settings, .. } in self.of(&may_have_served) {
@@ -110,7 +125,7 @@ impl Former {
 
 /// Whether an IngressRoute only leads to Traefik's own pages, which go with Traefik.
 fn is_dashboard(tree: &Value) -> bool {
-    let mut services = items(&tree["spec"]["routes"]).flat_map(|route| items(&route["services"])).peekable();
-    services.peek().is_some()
-        && services.all(|one| one["name"] == "api@internal" || one["name"] == "ping@internal")
+    let mut services =
+        IngressRoute::from_tree(tree).routes.into_iter().flat_map(|route| route.services).peekable();
+    services.peek().is_some() && services.all(|one| one.name == "api@internal" || one.name == "ping@internal")
 }

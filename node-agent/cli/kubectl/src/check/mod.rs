@@ -17,11 +17,11 @@ use crate::output::{self, fill, printable_line};
 use anyhow::{Result, bail};
 use serde_json::{Value, json};
 use skep_client::HttpClient;
+use skep_routes::NGINX_PREFIX as NGINX;
 use std::path::PathBuf;
 use verdict::{Outcome, Report};
 
-/// The prefix of the annotations of ingress-nginx, and the two that list the admitted clients.
-const NGINX: &str = "nginx.ingress.kubernetes.io/";
+/// The annotations of ingress-nginx that list the admitted clients.
 const ALLOWLISTS: [&str; 2] = ["allowlist-source-range", "whitelist-source-range"];
 
 #[derive(Debug, clap::Subcommand)]
@@ -62,10 +62,6 @@ fn pair(text: &str) -> Result<(String, String), &'static str> {
     let pair = text.split_once('=').filter(|(key, _)| key.contains('/'));
     pair.map(|(key, value)| (key.to_owned(), value.to_owned()))
         .ok_or("write it as KEY=VALUE with the whole key, such as gateway.skep.dev/external-names=true")
-}
-
-fn items(value: &Value) -> impl Iterator<Item = &Value> {
-    value.as_array().into_iter().flatten()
 }
 
 /// Checks files. Objects without a namespace are in `namespace`.

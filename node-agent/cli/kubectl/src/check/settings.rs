@@ -3,7 +3,8 @@
 //! The lists have names in lower case, in which `*` stands for any text.
 
 use super::NGINX;
-use serde_json::Value;
+use skep_routes::list;
+use skep_views::TextMap;
 use std::net::IpAddr;
 
 /// The settings without which no site is more open or stops working.
@@ -102,10 +103,6 @@ pub(super) fn is_among(patterns: &str, name: &str) -> bool {
     patterns.split(' ').any(|pattern| fits(pattern, &name))
 }
 
-fn list(text: &str) -> impl Iterator<Item = &str> {
-    text.split(',').map(str::trim).filter(|item| !item.is_empty())
-}
-
 /// The family and the fixed bits of an address or CIDR.
 fn prefix(range: &str) -> Option<String> {
     let mut parts = range.split('/');
@@ -117,8 +114,8 @@ fn prefix(range: &str) -> Option<String> {
     bits.get(..=length).map(str::to_owned)
 }
 
-fn annotation<'a>(all: &'a Value, key: &str) -> Option<&'a str> {
-    all[key].as_str().or(all[key.replace("allowlist", "whitelist")].as_str()).filter(|text| !text.is_empty())
+fn annotation<'a>(all: &'a TextMap, key: &str) -> Option<&'a str> {
+    all.get(key).or(all.get(&key.replace("allowlist", "whitelist"))).filter(|text| !text.is_empty())
 }
 
 /// A flag, variable, key or field that applies to all sites of a controller.
@@ -149,11 +146,11 @@ impl Setting {
     }
 
     /// What an Ingress still needs instead of this setting, given its own annotations and those of its class.
-    pub(super) fn remedy(&self, own: &Value, class: &Value) -> Option<String> {
+    pub(super) fn remedy(&self, own: &TextMap, class: &TextMap) -> Option<String> {
         let (name, rule) = self.replacement().filter(|_| !self.has_no_effect())?;
         let key = if name.contains('/') { name.to_owned() } else { format!("{NGINX}{name}") };
         let is_exempt = self.is(DEFAULTS) && annotation(own, &key).is_some()
-            || self.is("global-auth-*") && own[format!("{NGINX}enable-global-auth")] == "false";
+            || self.is("global-auth-*") && own.get(&format!("{NGINX}enable-global-auth")) == Some("false");
         let is_inherited = !name.starts_with("traefik");
         let effective = |key: &str| annotation(own, key).or(annotation(class, key).filter(|_| is_inherited));
         // With `satisfy: any`, a login admits clients that a load balancer kept out.

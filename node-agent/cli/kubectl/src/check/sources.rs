@@ -1,13 +1,46 @@
 //! Pure: finds the settings of ingress-nginx and Traefik in workloads, ConfigMaps, Services and the values of charts.
 
-use super::items;
 use super::settings::{Setting, is_among};
 use serde_json::Value;
 use skep_object::decode::{Format, decode};
+use skep_views::{FromTree, Header, Text, TextMap, views};
 
 /// The label, and its values, by which the charts of ingress-nginx and Traefik mark their objects.
 pub(super) const LABEL: &str = "app.kubernetes.io/name";
 pub(super) const PROGRAMS: &str = "ingress-nginx,rke2-ingress-nginx,rke2-traefik,traefik";
+
+views! {
+    /// A Deployment, a DaemonSet or a StatefulSet.
+    struct Workload {
+        template: Template = "spec" / "template",
+    }
+
+    struct Template {
+        labels: TextMap = "metadata" / "labels",
+        containers: Box<[Container]> = "spec" / "containers",
+    }
+
+    struct Container {
+        name: Text = "name",
+        image: Text = "image",
+        command: Box<[Text]> = "command",
+        args: Box<[Text]> = "args",
+        env: Box<[Value]> = "env",
+        env_from: Box<[Value]> = "envFrom",
+        mounts: Box<[Mount]> = "volumeMounts",
+    }
+
+    struct Mount {
+        path: Text = "mountPath",
+    }
+
+    /// A ConfigMap or a Service. The names of its fields are those of settings, and their values may have any type.
+    struct Candidate {
+        annotations: Value = "metadata" / "annotations",
+        data: Value = "data",
+        spec: Value = "spec",
+    }
+}
 
 /// The settings in one object.
 pub(super) struct Source {
@@ -20,6 +53,10 @@ pub(super) struct Source {
 
 fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
+}
+
+fn items(value: &Value) -> impl Iterator<Item = &Value> {
+    value.as_array().into_iter().flatten()
 }
 
 fn fields(value: &Value) -> impl Iterator<Item = (&String, &Value)> {
@@ -35,14 +72,15 @@ fn flat(value: &Value) -> String {
     }
 }
 
-pub(super) fn full_name(tree: &Value) -> String {
-    Vec::from_iter(["namespace", "name"].iter().filter_map(|field| tree["metadata"][field].as_str()))
-        .join("/")
+pub(super) fn full_name(Header { metadata, .. }: &Header) -> String {
+    match metadata.namespace.as_str() {
+        "" => metadata.name.to_string(),
+        namespace => format!("{namespace}/{}", metadata.name),
+    }
 }
 
 /// The controller that an image, a command or a chart names.
-fn program(name: &Value) -> Option<&'static str> {
-    let name = text(name);
+fn program(name: &str) -> Option<&'static str> {
     let known = [
         (
             "nginx",
@@ -53,27 +91,24 @@ fn program(name: &Value) -> Option<&'static str> {
     known.into_iter().find(|(_, names)| is_among(names, name) && !name.contains("-crd")).map(|(one, _)| one)
 }
 
-fn labelled(tree: &Value) -> Option<&'static str> {
-    let labels = &tree["metadata"]["labels"];
-    program(&labels[LABEL]).filter(|_| labels["app.kubernetes.io/component"] != "default-backend")
+fn labelled(header: &Header) -> Option<&'static str> {
+    let labels = &header.metadata.labels;
+    program(labels.get(LABEL)?)
+        .filter(|_| labels.get("app.kubernetes.io/component") != Some("default-backend"))
 }
 
-fn arguments(container: &Value) -> impl Iterator<Item = &Value> {
-    items(&container["command"]).chain(items(&container["args"]))
+fn arguments(container: &Container) -> impl Iterator<Item = &str> {
+    container.command.iter().chain(&container.args).map(Text::as_str)
 }
 
-fn runs(container: &Value) -> Option<&'static str> {
-    program(&container["image"])
-        .or_else(|| program(arguments(container).next().filter(|one| text(one).starts_with('/'))?))
+fn runs(container: &Container) -> Option<&'static str> {
+    program(&container.image)
+        .or_else(|| program(arguments(container).next().filter(|one| one.starts_with('/'))?))
 }
 
 impl Source {
-    fn new(tree: &Value, program: &'static str) -> Self {
-        Source {
-            object: format!("{} {}", text(&tree["kind"]), full_name(tree)),
-            program,
-            settings: Vec::new(),
-        }
+    fn new(header: &Header, program: &'static str) -> Self {
+        Source { object: format!("{} {}", header.kind, full_name(header)), program, settings: Vec::new() }
     }
 
     fn add(&mut self, name: &str, value: impl Into<String>) {
@@ -84,8 +119,8 @@ impl Source {
         fields(map).for_each(|(key, value)| self.add(&format!("{prefix}{key}"), flat(value)));
     }
 
-    fn add_flags<'a>(&mut self, words: impl Iterator<Item = &'a Value>) {
-        let mut words = words.map(text).filter(|word| *word != "--").peekable();
+    fn add_flags<'a>(&mut self, words: impl Iterator<Item = &'a str>) {
+        let mut words = words.filter(|word| *word != "--").peekable();
         while let Some(flag) = words.find(|word| word.starts_with('-')) {
             let (name, value) = flag
                 .split_once('=')
@@ -94,8 +129,8 @@ impl Source {
         }
     }
 
-    fn add_variables(&mut self, all: &Value) {
-        for one in items(all).filter(|one| text(&one["name"]).starts_with("TRAEFIK_")) {
+    fn add_variables<'a>(&mut self, all: impl Iterator<Item = &'a Value>) {
+        for one in all.filter(|one| text(&one["name"]).starts_with("TRAEFIK_")) {
             self.add(text(&one["name"]), one.get("value").map_or("VALUE".to_owned(), flat));
         }
     }
@@ -103,8 +138,8 @@ impl Source {
     /// Adds the values of a chart below a path.
     fn add_values(&mut self, path: &str, value: &Value) {
         match path {
-            "additionalArguments" | "globalArguments" => self.add_flags(items(value)),
-            "env" => self.add_variables(value),
+            "additionalArguments" | "globalArguments" => self.add_flags(items(value).map(text)),
+            "env" => self.add_variables(items(value)),
             _ if !value.is_object() => self.add(path, flat(value)),
             "extraArgs" => self.add_fields("--", value),
             "" | "controller" => fields(value).for_each(|(key, value)| self.add_values(key, value)),
@@ -113,20 +148,19 @@ impl Source {
         }
     }
 
-    fn of_workload(tree: &Value) -> Option<Self> {
-        let containers = &tree["spec"]["template"]["spec"]["containers"];
-        let found = items(containers).find_map(runs);
-        let mut source = Source::new(tree, found.or(labelled(tree))?);
-        for one in items(containers) {
+    fn of_workload(header: &Header, containers: &[Container]) -> Option<Self> {
+        let found = containers.iter().find_map(runs);
+        let mut source = Source::new(header, found.or(labelled(header))?);
+        for one in containers {
             if found.is_some() && runs(one).is_none() {
-                source.add(&format!("containers.{}", text(&one["name"])), "true");
+                source.add(&format!("containers.{}", one.name), "true");
                 continue;
             }
             source.add_flags(arguments(one));
-            source.add_variables(&one["env"]);
-            source.add("envFrom", flat(&one["envFrom"]));
+            source.add_variables(one.env.iter());
+            source.add("envFrom", Vec::from_iter(one.env_from.iter().map(flat)).join(","));
             // The programs read these files without a flag.
-            let mounts = items(&one["volumeMounts"]).map(|mount| text(&mount["mountPath"]));
+            let mounts = one.mounts.iter().map(|mount| mount.path.as_str());
             mounts
                 .filter(|path| is_among("/etc/nginx* /etc/traefik* */traefik.*ml */.config", path))
                 .for_each(|path| source.add(path, "true"));
@@ -135,14 +169,10 @@ impl Source {
     }
 
     /// Reads a chart that k3s, Flux or Argo CD installs.
-    fn of_chart(tree: &Value, spec: &Value) -> Option<Self> {
-        let names = [
-            &spec["chart"]["spec"]["chart"],
-            &spec["chart"],
-            &spec["chartRef"]["name"],
-            &tree["metadata"]["name"],
-        ];
-        let mut source = Source::new(tree, names.into_iter().find_map(program)?);
+    fn of_chart(header: &Header, spec: &Value) -> Option<Self> {
+        let names = [&spec["chart"]["spec"]["chart"], &spec["chart"], &spec["chartRef"]["name"]].map(text);
+        let mut source =
+            Source::new(header, names.into_iter().chain([&*header.metadata.name]).find_map(program)?);
         for (key, value) in fields(spec.get("helm").unwrap_or(spec)) {
             if is_among("set values valuescontent valuesobject", key) {
                 let decoded = value.as_str().and_then(|text| decode(text.as_bytes(), Format::Yaml).ok());
@@ -161,35 +191,31 @@ impl Source {
 pub(super) struct Sources {
     found: Vec<Source>,
     /// Each controller with its namespace and the labels of its pods.
-    pods: Vec<(&'static str, Value, Value)>,
+    pods: Vec<(&'static str, Text, TextMap)>,
     /// The ConfigMaps that flags of ingress-nginx name, as `NAMESPACE/NAME`.
     pub(super) config_maps: Vec<String>,
     /// The ConfigMaps and Services, whose controller may come later.
-    candidates: Vec<Value>,
+    candidates: Vec<(Header, Candidate)>,
 }
 
 impl Sources {
-    pub(super) fn add(&mut self, tree: &Value) {
-        let (spec, namespace) = (&tree["spec"], &tree["metadata"]["namespace"]);
-        match text(&tree["kind"]) {
-            "ConfigMap" | "Service" => self.candidates.push(tree.clone()),
+    pub(super) fn add(&mut self, header: &Header, tree: &Value) {
+        let (spec, namespace) = (&tree["spec"], &header.metadata.namespace);
+        match header.kind.as_str() {
+            "ConfigMap" | "Service" => self.candidates.push((header.clone(), Candidate::from_tree(tree))),
             "HelmChart" | "HelmChartConfig" | "HelmRelease" => {
-                self.found.extend(Source::of_chart(tree, spec))
+                self.found.extend(Source::of_chart(header, spec))
             }
             "Application" => {
                 let charts = items(&spec["sources"]).chain([&spec["source"]]);
-                self.found.extend(charts.filter_map(|one| Source::of_chart(tree, one)));
+                self.found.extend(charts.filter_map(|one| Source::of_chart(header, one)));
             }
             "DaemonSet" | "Deployment" | "StatefulSet" => {
-                let Some(source) = Source::of_workload(tree) else { return };
+                let Template { labels, containers } = Workload::from_tree(tree).template;
+                let Some(source) = Source::of_workload(header, &containers) else { return };
                 let flags = source.settings.iter().filter(|one| one.name.ends_with("-configmap"));
-                self.config_maps
-                    .extend(flags.map(|one| one.value.replace("$(POD_NAMESPACE)", text(namespace))));
-                self.pods.push((
-                    source.program,
-                    namespace.clone(),
-                    spec["template"]["metadata"]["labels"].clone(),
-                ));
+                self.config_maps.extend(flags.map(|one| one.value.replace("$(POD_NAMESPACE)", namespace)));
+                self.pods.push((source.program, namespace.clone(), labels));
                 self.found.push(source);
             }
             _ => {}
@@ -201,25 +227,26 @@ impl Sources {
         let mut missing = self.config_maps.clone();
         // A name with a variable may mean any ConfigMap.
         missing.retain(|name| !is_whole || name.contains('$'));
-        for tree in &self.candidates {
-            let (name, spec, is_service) = (full_name(tree), &tree["spec"], tree["kind"] == "Service");
+        for (header, Candidate { annotations, data, spec }) in &self.candidates {
+            let (name, is_service) = (full_name(header), header.kind == "Service");
+            let selector = TextMap::from_tree(&spec["selector"]);
             let selected = self.pods.iter().find(|(_, namespace, labels)| {
-                *namespace == tree["metadata"]["namespace"]
-                    && fields(&spec["selector"]).next().is_some()
-                    && fields(&spec["selector"]).all(|(key, value)| labels[key] == *value)
+                *namespace == header.metadata.namespace
+                    && !selector.is_empty()
+                    && selector.iter().all(|(key, value)| labels.get(key) == Some(value))
             });
             let named = (!is_service && self.config_maps.contains(&name)).then_some("nginx");
-            let by_label = labelled(tree).or(program(&spec["selector"][LABEL]));
+            let by_label = labelled(header).or(selector.get(LABEL).and_then(program));
             let Some(program) = selected.map(|one| one.0).or(named).or(by_label) else { continue };
-            let mut source = Source::new(tree, program);
+            let mut source = Source::new(header, program);
             if is_service {
-                source.add_fields("", &tree["metadata"]["annotations"]);
+                source.add_fields("", annotations);
                 for key in ["externalIPs", "loadBalancerClass", "loadBalancerIP", "loadBalancerSourceRanges"]
                 {
                     source.add(key, flat(&spec[key]));
                 }
             } else {
-                source.add_fields("", &tree["data"]);
+                source.add_fields("", data);
                 missing.retain(|one| *one != name);
             }
             self.found.push(source);

@@ -2,12 +2,13 @@
 
 use super::classes::{Classes, OWN_CLASS, named_class};
 use super::former::{Former, some_of};
-use super::items;
 use serde_json::{Value, json};
 use skep_client::Collection;
 use skep_object::Object;
 use skep_routes::control::Cluster;
 use skep_routes::{Exposure, Implied, Key, Kind, Name, Plan, Problem, pod};
+use skep_views::ingress::{BackendPort, Ingress};
+use skep_views::{FromTree, Header, View};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -80,34 +81,33 @@ impl Cluster for Objects {
 }
 
 /// The Services that an Ingress names, each with its port.
-fn backends<'a>(key: &'a Key, ingress: &'a Value) -> impl Iterator<Item = (Key, &'a Value)> {
-    let paths = items(&ingress["spec"]["rules"]).flat_map(|rule| items(&rule["http"]["paths"]));
-    let services =
-        paths.map(|path| &path["backend"]["service"]).chain([&ingress["spec"]["defaultBackend"]["service"]]);
-    services.filter_map(move |one| {
-        Some((Kind::Service.key(&key.name.namespace, one["name"].as_str()?), &one["port"]))
-    })
+fn backends<'a>(key: &'a Key, ingress: &'a Ingress) -> impl Iterator<Item = (Key, &'a BackendPort)> {
+    let paths = ingress.spec.rules.iter().flat_map(|rule| &rule.paths);
+    let backends = paths.map(|path| &path.backend).chain(&ingress.spec.default_backend);
+    let services = backends.filter_map(|backend| backend.service.as_ref()).filter(|one| !one.name.is_empty());
+    services.map(move |one| (Kind::Service.key(&key.name.namespace, &one.name), &one.port))
 }
 
 impl Objects {
     /// Takes an object of any kind.
     pub(super) fn take(&mut self, tree: Value) {
+        let header = Header::from_tree(&tree);
         let is_read = |kind: &Kind| {
             (kind.is_of_traefik() || matches!(kind, Kind::Ingress | Kind::IngressClass | Kind::Service))
-                && tree["kind"] == kind.name()
-                && tree["apiVersion"] == kind.collection().group_version.to_string()
+                && header.kind == kind.name()
+                && header.api_version == *kind.collection().group_version.to_string()
         };
         match Kind::followed().find(is_read) {
             Some(kind) if kind == Kind::Service || kind.name().starts_with("IngressRoute") => {
-                self.former.add(&tree);
+                self.former.add(&header, &tree);
                 self.add(kind, tree);
             }
             Some(kind) => self.add(kind, tree),
-            None if tree["kind"] == "Ingress" => self.unchecked.push(format!(
+            None if header.kind == "Ingress" => self.unchecked.push(format!(
                 "The Ingress {} has the version {}; convert it to networking.k8s.io/v1.",
                 tree["metadata"]["name"], tree["apiVersion"]
             )),
-            None => self.former.add(&tree),
+            None => self.former.add(&header, &tree),
         }
     }
 
@@ -133,19 +133,23 @@ impl Objects {
 
     /// Whether an Ingress may have had another controller.
     pub(super) fn has_other_classes(&self) -> bool {
-        self.of(Kind::Ingress).any(|(_, tree)| named_class(&tree) != Some(OWN_CLASS))
+        self.ingresses().any(|(_, ingress)| named_class(&ingress) != Some(OWN_CLASS))
     }
 
-    fn of(&self, kind: Kind) -> impl Iterator<Item = (&Key, Value)> {
-        self.all.iter().filter(move |(key, _)| key.kind == kind).map(|(key, object)| (key, object.value()))
+    fn of(&self, kind: Kind) -> impl Iterator<Item = (&Key, &Object)> {
+        self.all.iter().filter(move |(key, _)| key.kind == kind).map(|(key, object)| (key, &**object))
+    }
+
+    fn ingresses(&self) -> impl Iterator<Item = (&Key, Ingress)> {
+        self.of(Kind::Ingress).map(|(key, object)| (key, Ingress::decode(object)))
     }
 
     /// Adds the Services that Ingresses name and the files lack.
     pub(super) fn assume_backends(&mut self) {
         let mut missing: BTreeMap<Key, Vec<Value>> = BTreeMap::new();
-        for (key, ingress) in self.of(Kind::Ingress) {
+        for (key, ingress) in self.ingresses() {
             for (service, port) in backends(key, &ingress) {
-                let port = json!({"name": port["name"], "port": port["number"].as_u64().unwrap_or(1)});
+                let port = json!({"name": port.name, "port": port.number.unwrap_or(1)});
                 missing.entry(service).or_default().push(port);
             }
         }
@@ -161,8 +165,8 @@ impl Objects {
 
     /// The plan for some classes, or for all, each with further annotations.
     pub(super) fn plan(&mut self, only: &[String], annotations: &[(String, String)]) -> Plan {
-        let existing = self.of(Kind::IngressClass).map(|(_, tree)| tree).collect();
-        let used = self.of(Kind::Ingress).map(|(_, tree)| named_class(&tree).map(str::to_owned)).collect();
+        let existing = self.of(Kind::IngressClass).map(|(_, class)| class).collect();
+        let used = self.ingresses().map(|(_, ingress)| named_class(&ingress).map(str::to_owned)).collect();
         self.classes = Classes::new(existing, used, only, annotations);
         let unused = only.iter().filter(|name| self.classes.checked().all(|class| class.name != **name));
         self.unchecked
@@ -199,7 +203,7 @@ impl Objects {
     }
 
     fn verdict(&self, plan: &Plan, exposure: &Exposure<'_>, key: &Key) -> Verdict {
-        let ingress = self.all.get(key).map(|object| object.value()).unwrap_or_default();
+        let ingress = self.all.get(key).map(|object| Ingress::decode(object)).unwrap_or_default();
         let (mut problems, former) = (self.warnings(plan, key), self.classes.former_of(&ingress));
         problems.extend(self.classes.losses(key, &ingress, exposure, &plan.implied(key), &self.former));
         // ingress-nginx reads no annotations of Services.
@@ -233,7 +237,8 @@ impl Objects {
         }
         let is_shown = |key: &&Key| namespace.is_none_or(|own| own == &*key.name.namespace);
         let shown = Vec::from_iter(plan.ingresses().filter(is_shown));
-        let former = shown.iter().filter_map(|key| self.classes.former_of(&self.all.get(*key)?.value()));
+        let former =
+            shown.iter().filter_map(|key| self.classes.former_of(&Ingress::decode(self.all.get(*key)?)));
         let former = BTreeMap::from_iter(former.map(|class| (&class.name, class)));
         let mut unchecked = self.unchecked.clone();
         unchecked
