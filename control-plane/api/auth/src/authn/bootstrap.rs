@@ -2,9 +2,9 @@
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use jiff::Timestamp;
-use serde_json::Value;
 use skep_object::well_known::BOOTSTRAP_TOKEN;
 use skep_registry::request::UserInfo;
+use skep_views::Secret;
 use std::collections::BTreeSet;
 
 /// Namespace of the Secrets.
@@ -24,20 +24,16 @@ pub(super) fn name(id: &str) -> String {
 }
 
 /// The user of a token according to its Secret; none if the token is invalid.
-pub(super) fn user(object: &Value, id: &str, secret: &str, now: Timestamp) -> Option<UserInfo> {
-    let field = |key: &str| {
-        let text = object.get("data")?.get(key)?.as_str()?;
-        String::from_utf8(STANDARD.decode(text).ok()?).ok()
-    };
+pub(super) fn user(object: &Secret, id: &str, secret: &str, now: Timestamp) -> Option<UserInfo> {
+    let field = |key: &str| String::from_utf8(STANDARD.decode(object.data.get(key)?).ok()?).ok();
     let kept = field("token-secret").unwrap_or_default();
     let same = super::same_secret(kept.as_bytes(), secret.as_bytes());
-    let deleting = object.pointer("/metadata/deletionTimestamp").is_some_and(|at| !at.is_null());
     let expired = field("expiration").filter(|text| !text.is_empty()).is_some_and(|text| {
         // An unreadable time counts as expired.
         text.parse::<Timestamp>().map_or(true, |at| at <= now)
     });
-    let valid = object.get("type").and_then(Value::as_str) == Some(BOOTSTRAP_TOKEN)
-        && !deleting
+    let valid = object.kind == BOOTSTRAP_TOKEN
+        && object.metadata.deletion_timestamp.is_none()
         && same
         && field("token-id").as_deref() == Some(id)
         && !expired
@@ -69,9 +65,10 @@ fn is_bootstrap_group(group: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use serde_json::{Value, json};
+    use skep_views::FromTree as _;
 
-    fn secret(changes: Value) -> Value {
+    fn secret(changes: Value) -> Secret {
         let mut data = json!({"token-id": "abcdef", "token-secret": "0123456789abcdef", "usage-bootstrap-authentication": "true"});
         data.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
         let data: serde_json::Map<String, Value> = data
@@ -80,7 +77,8 @@ mod tests {
             .iter()
             .map(|(key, value)| (key.clone(), STANDARD.encode(value.as_str().unwrap()).into()))
             .collect();
-        json!({"metadata": {"name": "bootstrap-token-abcdef"}, "type": BOOTSTRAP_TOKEN, "data": data})
+        let metadata = json!({"name": "bootstrap-token-abcdef"});
+        Secret::from_tree(&json!({"metadata": metadata, "type": BOOTSTRAP_TOKEN, "data": data}))
     }
 
     #[test]
@@ -122,7 +120,7 @@ mod tests {
             assert_eq!(of(bad.clone()), None, "{bad}");
         }
         let mut opaque = secret(json!({}));
-        opaque["type"] = "Opaque".into();
+        opaque.kind = "Opaque".into();
         assert_eq!(user(&opaque, "abcdef", "0123456789abcdef", now), None);
     }
 }

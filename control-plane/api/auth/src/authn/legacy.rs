@@ -2,15 +2,21 @@
 
 use super::jwt::LegacyClaims;
 use base64::{Engine, engine::general_purpose::STANDARD};
-use serde_json::Value;
 use skep_object::Object;
 use skep_object::token_secret::INVALID_SINCE;
 use skep_registry::annotations::annotate;
 use skep_registry::request::UserInfo;
+use skep_views::{Reference, Secret, View as _, views};
 use std::sync::Arc;
 
 /// The annotation of a Secret with the digest of the token that a rotation has replaced. That token is valid as long as its key is.
 pub const FORMER_TOKEN: &str = "skep.dev/former-token";
+
+views! {
+    struct Account: View {
+        secrets: Box<[Reference]> = "secrets",
+    }
+}
 
 /// The value of [`FORMER_TOKEN`] for a token.
 pub fn token_digest(token: &str) -> String {
@@ -30,10 +36,9 @@ pub(super) fn check(
     if secret.meta().deleting() {
         return Err(GONE.into());
     }
-    let tree = secret.value();
-    let kept = tree.pointer("/data/token").and_then(Value::as_str).unwrap_or_default();
-    let kept = STANDARD.decode(kept).unwrap_or_default();
-    let is_former = || tree["metadata"]["annotations"][FORMER_TOKEN] == token_digest(token);
+    let Secret { metadata, data, .. } = Secret::decode(&secret);
+    let kept = STANDARD.decode(data.get("token").unwrap_or_default()).unwrap_or_default();
+    let is_former = || metadata.annotations.get(FORMER_TOKEN) == Some(&*token_digest(token));
     if !super::same_secret(&kept, token.as_bytes()) && !is_former() {
         return Err("Token does not match server's copy".into());
     }
@@ -56,10 +61,8 @@ fn is_marked_invalid(secret: &Object) -> bool {
 /// Notes in the audit log which Secret contains the token, and whether it was generated for the account, which then lists it.
 pub(super) fn note_secret(claims: &LegacyClaims, secret: &Object, account: Option<&Object>) {
     let name = &claims.secret;
-    let lists_secret = |account: &Object| {
-        let tree = account.value();
-        tree["secrets"].as_array().is_some_and(|all| all.iter().any(|one| one["name"] == **name))
-    };
+    let lists_secret =
+        |account: &Object| Account::decode(account).secrets.iter().any(|one| one.name == **name);
     let (key, value) = if is_marked_invalid(secret) {
         ("invalidated", format!("{name}/{}", claims.namespace))
     } else if account.is_some_and(lists_secret) {

@@ -50,6 +50,7 @@ use skep_registry::annotations::annotate;
 use skep_registry::cache::Caches;
 use skep_registry::hooks::{Authenticator, CertificateIdentity, ImpersonatedUser};
 use skep_registry::request::{RequestInfo, UserInfo};
+use skep_views::{Secret, View as _};
 use std::borrow::Cow;
 use std::sync::Arc;
 
@@ -177,7 +178,7 @@ impl Authn {
         };
         if let Some((id, secret)) = bootstrap::split(token) {
             let kept = find("secrets", bootstrap::NAMESPACE, &bootstrap::name(id));
-            let user = kept.and_then(|kept| bootstrap::user(&kept.value(), id, secret, now));
+            let user = kept.and_then(|kept| bootstrap::user(&Secret::decode(&kept), id, secret, now));
             let user = user.ok_or_else(|| "unknown bootstrap token".to_owned())?;
             return Ok((user, self.api_audiences(audiences)?));
         }

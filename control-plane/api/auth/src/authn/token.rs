@@ -4,12 +4,12 @@ use super::jwt::{Bound, Claims, Keys, Names, Ref};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 use skep_macros::dyn_async;
-use skep_object::json::text;
 use skep_object::time::rfc3339;
 use skep_object::{FieldError, GroupResource, GroupVersion, GroupVersionKind, Object, Status};
 use skep_registry::action::{Action, ActionRequest};
 use skep_registry::annotations::annotate;
 use skep_registry::cache::Caches;
+use skep_views::{FromTree as _, ObjectMeta, PodDetails, Reference, View as _, views};
 use std::sync::Arc;
 
 /// Lifetime that projected volumes request, in seconds. Such a token is valid for [`EXTENDED`], but clients are expected to
@@ -19,6 +19,18 @@ const PROJECTED: i64 = 3607;
 const EXTENDED: i64 = 365 * 24 * 3600;
 /// Default lifetime, in seconds.
 const DEFAULT: i64 = 3600;
+
+views! {
+    struct TokenRequest {
+        metadata: ObjectMeta = "metadata",
+        spec: TokenSpec = "spec",
+    }
+
+    struct TokenSpec {
+        seconds: Option<i64> = "expirationSeconds",
+        audiences: Box<[String]> = "audiences",
+    }
+}
 
 /// Handles TokenRequests.
 pub struct TokenRequests {
@@ -45,7 +57,7 @@ impl Action for TokenRequests {
                 .ok_or_else(|| Status::not_found(&row.group_resource(), name))
         };
         let account = find("serviceaccounts", namespace, name)?;
-        let (body, claims) = prepare(
+        let (mut body, claims) = prepare(
             request.body,
             &account,
             &self.keys.names,
@@ -62,7 +74,6 @@ impl Action for TokenRequests {
             .map_err(|e| Status::internal(format!("failed to generate token: {e}")))?;
         let id = || format!("JTI={}", claims.jti);
         annotate("authentication.kubernetes.io/issued-credential-id".to_owned(), id);
-        let mut body = body;
         body["status"]["token"] = token.into();
         Ok(body)
     }
@@ -79,7 +90,8 @@ pub(super) fn prepare(
 ) -> Result<(Value, Claims), Status> {
     let meta = account.meta();
     let kind = GroupResource::new("authentication.k8s.io", "TokenRequest");
-    let (namespace, name) = (text(&body, "/metadata/namespace"), text(&body, "/metadata/name"));
+    let TokenRequest { metadata, spec } = TokenRequest::from_tree(&body);
+    let (namespace, name, uid) = (&*metadata.namespace, &*metadata.name, &*metadata.uid);
     if !namespace.is_empty() && *namespace != *meta.namespace {
         let why = "the namespace of the provided object does not match the namespace sent on the request";
         return Err(Status::bad_request(why));
@@ -92,7 +104,6 @@ pub(super) fn prepare(
             &[FieldError::invalid("metadata.name", name.into(), why)],
         ));
     }
-    let uid = text(&body, "/metadata/uid");
     if !uid.is_empty() && *uid != *meta.uid {
         let why = format!(
             "the UID in the token request ({uid}) does not match the UID of the service account ({})",
@@ -100,7 +111,7 @@ pub(super) fn prepare(
         );
         return Err(Status::conflict(&kind, &meta.name, why));
     }
-    let seconds = body.pointer("/spec/expirationSeconds").and_then(Value::as_i64).unwrap_or(DEFAULT);
+    let seconds = spec.seconds.unwrap_or(DEFAULT);
     let limit = match seconds {
         ..600 => Some("may not specify a duration less than 10 minutes"),
         4_294_967_297.. => Some("may not specify a duration larger than 2^32 seconds"),
@@ -110,11 +121,7 @@ pub(super) fn prepare(
         let error = FieldError::invalid("spec.expirationSeconds", seconds.into(), detail);
         return Err(Status::invalid(&gvk(), "", &[error]));
     }
-    let mut audiences: Vec<String> = body
-        .pointer("/spec/audiences")
-        .and_then(Value::as_array)
-        .map(|list| list.iter().filter_map(Value::as_str).map(str::to_owned).collect())
-        .unwrap_or_default();
+    let mut audiences = spec.audiences.into_vec();
     if audiences.is_empty() {
         audiences = names.default_audiences();
     }
@@ -123,8 +130,9 @@ pub(super) fn prepare(
         serviceaccount: reference(account),
         ..Bound::default()
     };
+    // A reference of another type must not count as missing, since the token would then be unbound.
     if let Some(target) = body.pointer("/spec/boundObjectRef").filter(|r| !r.is_null()) {
-        bind(&mut bound, target, account, find)?;
+        bind(&mut bound, &Reference::from_tree(target), account, find)?;
     }
     let mut lifetime = seconds;
     let is_for_api = || audiences.iter().all(|audience| names.api_audiences().contains(audience));
@@ -160,25 +168,24 @@ fn reference(object: &Object) -> Ref {
 
 fn bind(
     bound: &mut Bound,
-    target: &Value,
+    target: &Reference,
     account: &Object,
     find: impl Fn(&str, &str, &str) -> Result<Arc<Object>, Status>,
 ) -> Result<(), Status> {
-    let (api, what, name, uid) =
-        (text(target, "/apiVersion"), text(target, "/kind"), text(target, "/name"), text(target, "/uid"));
+    let (api, what, name, uid) = (&*target.api_version, &*target.kind, &*target.name, &*target.uid);
     let namespace = bound.namespace.clone();
     // The version may be omitted.
     let found = match (&*GroupVersion::parse(api).group, what) {
         ("", "Pod") => {
             let pod = find("pods", &namespace, name)?;
-            let tree = pod.value();
-            if text(&tree, "/spec/serviceAccountName") != &*account.meta().name {
+            let spec = PodDetails::decode(&pod).spec;
+            if spec.service_account_name != *account.meta().name {
                 return Err(Status::bad_request(format!(
                     "cannot bind token for serviceaccount {:?} to pod running with different serviceaccount name.",
                     account.meta().name
                 )));
             }
-            let node = text(&tree, "/spec/nodeName");
+            let node = spec.node_name.as_str();
             if !node.is_empty() {
                 let unseen = Ref { name: node.to_owned(), uid: String::new() };
                 bound.node = Some(find("nodes", "", node).map_or(unseen, |n| reference(&n)));

@@ -5,10 +5,11 @@ use jiff::Timestamp;
 use jiff::civil::Date;
 use jiff::tz::TimeZone;
 use parking_lot::Mutex;
-use serde_json::{Value, json};
+use serde_json::json;
 use skep_client::{Client, Collection, Informer, Patch, WriteOptions};
 use skep_object::Status;
 use skep_object::token_secret::{LAST_USED, TRACKING};
+use skep_views::{ConfigMap, View as _};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -98,8 +99,8 @@ pub async fn write_labels(client: Arc<dyn Client>, uses: TokenUses) {
 }
 
 /// Creates the ConfigMap with the day since which uses are recorded, or repairs it.
-async fn write_begin(client: &Arc<dyn Client>, existing: Option<Value>) -> Result<(), Status> {
-    let since = existing.as_ref().and_then(|map| map.pointer("/data/since")).and_then(Value::as_str);
+async fn write_begin(client: &Arc<dyn Client>, existing: Option<ConfigMap>) -> Result<(), Status> {
+    let since = existing.as_ref().and_then(|map| map.data.get("since"));
     if since.is_some_and(|since| since.parse::<Date>().is_ok()) {
         return Ok(());
     }
@@ -130,7 +131,7 @@ pub async fn keep_begin(client: Arc<dyn Client>) {
     informer.synced().await;
     let mut changes = informer.subscribe();
     loop {
-        let existing = informer.get(NAMESPACE, TRACKING).map(|map| map.value());
+        let existing = informer.get(NAMESPACE, TRACKING).map(|map| ConfigMap::decode(&map));
         match write_begin(&client, existing).await {
             Ok(()) => {
                 if changes.recv().await.is_none() {

@@ -6,6 +6,7 @@ use crate::recent::RecentAnswers;
 use crate::reviewer::Reviewer;
 use serde_json::{Value, json};
 use skep_registry::request::UserInfo;
+use skep_views::{FromTree as _, views};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -74,15 +75,32 @@ impl TokenWebhook {
     }
 }
 
+views! {
+    struct TokenReview {
+        status: ReviewStatus = "status",
+    }
+
+    struct ReviewStatus {
+        authenticated: bool = "authenticated",
+        audiences: Box<[String]> = "audiences",
+        error: String = "error",
+        user: User = "user",
+    }
+
+    struct User {
+        name: String = "username",
+        uid: String = "uid",
+        groups: Box<[String]> = "groups",
+        /// A tree, since a key counts even if it has no list.
+        extra: Value = "extra",
+    }
+}
+
 /// Reads the answer for a token that must be for one of `audiences`.
 fn read(answer: &Value, audiences: &[String]) -> Result<Option<Authenticated>, String> {
-    let status = answer.get("status").unwrap_or(&Value::Null);
-    let texts = |pointer: &str| -> Vec<String> {
-        let list = status.pointer(pointer).and_then(Value::as_array);
-        list.into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect()
-    };
+    let status = TokenReview::from_tree(answer).status;
     // A webhook that names no audiences ignores them, so that the token is for the API server.
-    let mut valid_for = texts("/audiences");
+    let mut valid_for = status.audiences.into_vec();
     if valid_for.is_empty() {
         valid_for.push(jwt::ISSUER.to_owned());
     }
@@ -90,21 +108,13 @@ fn read(answer: &Value, audiences: &[String]) -> Result<Option<Authenticated>, S
     if valid_for.is_empty() {
         return Ok(None);
     }
-    if status.get("authenticated").and_then(Value::as_bool) != Some(true) {
-        let error = status.get("error").and_then(Value::as_str).unwrap_or_default();
-        return if error.is_empty() { Ok(None) } else { Err(error.to_owned()) };
+    if !status.authenticated {
+        return if status.error.is_empty() { Ok(None) } else { Err(status.error) };
     }
-    let text = |pointer: &str| status.pointer(pointer).and_then(Value::as_str).unwrap_or_default().to_owned();
-    let extra = status.pointer("/user/extra").and_then(Value::as_object).into_iter().flatten();
-    let values = |value: &Value| -> Vec<String> {
-        value.as_array().into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect()
-    };
-    let user = UserInfo {
-        name: text("/user/username"),
-        uid: text("/user/uid"),
-        groups: texts("/user/groups"),
-        extra: extra.map(|(key, value)| (key.clone(), values(value))).collect(),
-    };
+    let User { name, uid, groups, extra } = status.user;
+    let extra = extra.as_object().into_iter().flatten();
+    let extra = extra.map(|(key, values)| (key.clone(), Box::<[String]>::from_tree(values).into())).collect();
+    let user = UserInfo { name, uid, groups: groups.into(), extra };
     Ok(Some((with_authenticated_group(user), valid_for)))
 }
 

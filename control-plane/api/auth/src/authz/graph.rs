@@ -6,12 +6,20 @@ use skep_object::json::text;
 use skep_object::pod::refs;
 use skep_object::{Object, json_text};
 use skep_registry::cache::Index;
+use skep_views::{PersistentVolume, Text, View as _, views};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 type Name = Arc<str>;
 /// Namespace and name.
 type ObjectKey = (Name, Name);
+
+views! {
+    /// An object that belongs to a node.
+    struct OfNode: View {
+        node: Text = "spec" / "nodeName",
+    }
+}
 
 /// The resources in the graph.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -184,18 +192,16 @@ impl Graph {
     }
 
     fn put_volume(&mut self, object: &Object) {
-        let tree = object.value();
         self.drop_volume(&object.meta().name);
-        if tree.pointer("/spec/claimRef").is_none_or(Value::is_null) {
-            return;
-        }
+        let Some(claim) = PersistentVolume::decode(object).spec.claim_ref else { return };
+        let tree = object.value();
         let name: Name = (&*object.meta().name).into();
         let secrets: Vec<ObjectKey> =
             refs::volume_secrets(&tree).iter().map(|(namespace, name)| object_key(namespace, name)).collect();
         for secret in &secrets {
             self.by_secret.entry(secret.clone()).or_default().insert(name.clone());
         }
-        let claim = object_key(text(&tree, "/spec/claimRef/namespace"), text(&tree, "/spec/claimRef/name"));
+        let claim = object_key(&claim.namespace, &claim.name);
         self.volumes.insert(name, Volume { claim, secrets });
     }
 }
@@ -216,14 +222,14 @@ impl Index for Graph {
             Kind::Pod => return self.put_pod(object),
             Kind::Volume => return self.put_volume(object),
             Kind::CertificateRequest => {
-                let node = text(&object.value(), "/spec/nodeName").into();
+                let node = OfNode::decode(object).node.as_str().into();
                 return drop(self.certificate_requests.insert(key_of(object), node));
             }
             Kind::Attachment => &mut self.attachments,
             Kind::Slice => &mut self.slices,
         };
-        let (tree, name) = (object.value(), &*object.meta().name);
-        match text(&tree, "/spec/nodeName") {
+        let name = &*object.meta().name;
+        match OfNode::decode(object).node.as_str() {
             "" => drop(nodes.remove(name)),
             node => drop(nodes.insert(name.into(), node.into())),
         }

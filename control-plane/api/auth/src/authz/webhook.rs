@@ -14,6 +14,7 @@ use skep_api::expressions::identity::{IdentityCompiler, IdentityExpression, Vari
 use skep_metrics::Numbers;
 use skep_object::selector::{FieldRequirement, Requirement};
 use skep_object::{FieldError, FieldSelector, LabelSelector, Path};
+use skep_views::{FromTree as _, views};
 use std::time::{Duration, Instant};
 
 /// Maximum number of remembered answers.
@@ -293,12 +294,22 @@ fn review(version: &str, mut spec: Value) -> Value {
     })
 }
 
+views! {
+    struct AccessReview {
+        status: ReviewStatus = "status",
+    }
+
+    struct ReviewStatus {
+        allowed: bool = "allowed",
+        denied: bool = "denied",
+        reason: String = "reason",
+    }
+}
+
 /// Reads the answer of a webhook.
 fn read(answer: &Value, name: &str) -> Verdict {
-    let flag =
-        |field: &str| answer.pointer(&format!("/status/{field}")).and_then(Value::as_bool) == Some(true);
-    let reason = answer.pointer("/status/reason").and_then(Value::as_str).unwrap_or_default().to_owned();
-    let (opinion, error) = match (flag("allowed"), flag("denied")) {
+    let ReviewStatus { allowed, denied, reason } = AccessReview::from_tree(answer).status;
+    let (opinion, error) = match (allowed, denied) {
         (true, true) => {
             let why = format!("authorization webhook {name:?} returned both allow and deny response");
             (Opinion::Deny, why)
