@@ -3,11 +3,10 @@
 //! status of PodCertificateRequests. It also counts whether signers grant the lifetimes that are requested.
 
 use super::escalation::differs_only_for_gc;
-use super::{forbidden, is, list, text};
+use super::{access, forbidden, is};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use skep_auth::authz::Rbac;
-use skep_auth::authz::rbac::Access;
 use skep_kinds::certificates::REQUESTER_FIELDS;
 use skep_metrics::{Exposition, Numbers};
 use skep_object::certificates::{Request, lifetime_of_chain, signers};
@@ -15,6 +14,8 @@ use skep_object::time::rfc3339;
 use skep_object::validation::same;
 use skep_object::{FieldError, Object, Status};
 use skep_registry::hooks::{Operation, WriteRequest};
+use skep_views::certificates::SigningRequest;
+use skep_views::{FromTree as _, Text, View as _, views};
 use std::collections::HashMap;
 
 const GROUP: &str = "certificates.k8s.io";
@@ -22,6 +23,26 @@ const GROUP: &str = "certificates.k8s.io";
 const MASTERS: &str = "system:masters";
 /// The start of a new pod certificate must be closer than this to the server's time, in seconds.
 const CLOCK_SKEW: i64 = 5 * 60;
+
+views! {
+    /// An object of any kind that names a signer.
+    struct Signed: View {
+        signer: Text = "spec" / "signerName",
+        /// Only for PodCertificateRequests.
+        not_before: Text = "status" / "notBefore",
+    }
+
+    struct Dated: View {
+        conditions: Box<[DatedCondition]> = "status" / "conditions",
+    }
+
+    struct DatedCondition {
+        kind: Text = "type",
+        status: Text = "status",
+        updated: Text = "lastUpdateTime",
+        since: Text = "lastTransitionTime",
+    }
+}
 
 fn applies_to(request: &WriteRequest<'_>) -> bool {
     request.resource.gvk.group == GROUP && request.resource.plural == "certificatesigningrequests"
@@ -53,21 +74,20 @@ impl Default for Lifetimes {
 impl Lifetimes {
     /// Counts a write if it has added the certificate to a request.
     pub(crate) fn count(&self, request: &WriteRequest<'_>, new: &Object, old: Option<&Object>) {
-        const CHAIN: &str = "/status/certificate";
-        if !applies_to(request) || old.is_none_or(|old| !text(&old.value(), CHAIN).is_empty()) {
+        if !applies_to(request)
+            || old.is_none_or(|old| !SigningRequest::decode(old).status.certificate.is_empty())
+        {
             return;
         }
-        let new = new.value();
-        let wanted = new.pointer("/spec/expirationSeconds").and_then(Value::as_i64);
-        let Some(wanted) = wanted.filter(|_| !text(&new, CHAIN).is_empty()) else { return };
+        let SigningRequest { spec, status, .. } = SigningRequest::decode(new);
+        let Some(wanted) = spec.expiration_seconds.filter(|_| !status.certificate.is_empty()) else { return };
         // Requests can name any signer, and must not add series without a bound.
         let known = [signers::CLIENT, signers::KUBELET_CLIENT, signers::KUBELET_SERVING, signers::LEGACY];
-        let signer =
-            known.into_iter().find(|name| *name == text(&new, "/spec/signerName")).unwrap_or("other");
+        let signer = known.into_iter().find(|name| spec.signer_name == *name).unwrap_or("other");
         self.requested.add([signer], 1);
         // Signers date a certificate back, and may round its lifetime.
         let is_near = |granted: i64| (granted - wanted).abs() < CLOCK_SKEW + wanted / 20;
-        if lifetime_of_chain(text(&new, CHAIN)).is_some_and(is_near) {
+        if lifetime_of_chain(&status.certificate).is_some_and(is_near) {
             self.honored.add([signer], 1);
         }
     }
@@ -100,31 +120,25 @@ pub(crate) fn admit(request: &WriteRequest<'_>, new: &mut Value, old: Option<&Ob
             }
         }
         (Operation::Update, "approval" | "status", Some(old)) => {
-            set_condition_times(new, &old.value(), &rfc3339(now))
+            set_condition_times(new, &Dated::decode(old), &rfc3339(now))
         }
         _ => {}
     }
 }
 
 /// Sets the update and transition times of conditions.
-fn set_condition_times(new: &mut Value, old: &Value, now: &str) {
-    let dated = list(old, "/status/conditions")
-        .iter()
-        .rev()
-        .filter(|was| !text(was, "/lastTransitionTime").is_empty());
-    let times: HashMap<_, _> = dated
-        .map(|was| ([text(was, "/type"), text(was, "/status")], text(was, "/lastTransitionTime")))
-        .collect();
+fn set_condition_times(new: &mut Value, old: &Dated, now: &str) {
+    let dated = old.conditions.iter().rev().filter(|was| !was.since.is_empty());
+    let times: HashMap<_, _> = dated.map(|was| ([&*was.kind, &*was.status], &*was.since)).collect();
     let conditions = new.pointer_mut("/status/conditions").and_then(Value::as_array_mut);
-    for condition in conditions.into_iter().flatten().filter_map(Value::as_object_mut) {
-        let empty = |value: Option<&Value>| value.and_then(Value::as_str).unwrap_or_default().is_empty();
-        if empty(condition.get("lastUpdateTime")) {
+    for condition in conditions.into_iter().flatten() {
+        let given = DatedCondition::from_tree(condition);
+        let Some(condition) = condition.as_object_mut() else { continue };
+        if given.updated.is_empty() {
             condition.insert("lastUpdateTime".into(), now.into());
         }
-        if empty(condition.get("lastTransitionTime")) {
-            let key = ["type", "status"]
-                .map(|field| condition.get(field).and_then(Value::as_str).unwrap_or_default());
-            let since = times.get(&key).map_or(now, |since| since).to_owned();
+        if given.since.is_empty() {
+            let since = times.get(&[&*given.kind, &*given.status]).copied().unwrap_or(now);
             condition.insert("lastTransitionTime".into(), since.into());
         }
     }
@@ -143,7 +157,7 @@ pub(crate) fn check(
     match (request.operation, request.subresource, old) {
         (Operation::Create, "", _) => check_subject(request, new),
         (Operation::Update, "approval", Some(old)) => {
-            check_permission(request, rbac, "approve", text(&old.value(), "/spec/signerName"))
+            check_permission(request, rbac, "approve", &Signed::decode(old).signer)
         }
         (Operation::Update, "status", Some(old)) => {
             let old = old.value();
@@ -151,17 +165,18 @@ pub(crate) fn check(
             if unchanged("/status/certificate") && unchanged("/status/conditions") {
                 return Ok(());
             }
-            check_permission(request, rbac, "sign", text(&old, "/spec/signerName"))
+            check_permission(request, rbac, "sign", &Signed::from_tree(&old).signer)
         }
         _ => Ok(()),
     }
 }
 
 fn check_subject(request: &WriteRequest<'_>, new: &Value) -> Result<(), Status> {
-    if text(new, "/spec/signerName") != signers::CLIENT {
+    let spec = SigningRequest::from_tree(new).spec;
+    if spec.signer_name != signers::CLIENT {
         return Ok(());
     }
-    let requested = Request::from_base64(text(new, "/spec/request"))
+    let requested = Request::from_base64(&spec.request)
         .map_err(|why| forbidden(request, format!("failed to parse CSR: {why}")))?;
     if requested.organizations.iter().any(|group| group == MASTERS) {
         let why = format!("use of {} signer with {MASTERS} group is not allowed", signers::CLIENT);
@@ -180,7 +195,7 @@ pub(crate) fn check_bundle(
     if !is(request, GROUP, "clustertrustbundles") {
         return Ok(());
     }
-    let signer = text(new, "/spec/signerName");
+    let signer = &*Signed::from_tree(new).signer;
     if signer.is_empty()
         || old.is_some_and(|old| differs_only_for_gc(new, &old.value()))
         || is_permitted(request, rbac, "attest", signer)
@@ -205,7 +220,7 @@ pub(crate) fn check_pod_status(
     if !skep_kinds::certificates::is_status_changed(new, &old) {
         return Ok(());
     }
-    let (signer, start) = (text(&old, "/spec/signerName"), text(new, "/status/notBefore"));
+    let (signer, start) = (&*Signed::from_tree(&old).signer, &*Signed::from_tree(new).not_before);
     let is_far = |start: Timestamp| (start.as_second() - now.as_second()).abs() >= CLOCK_SKEW;
     let error = if start.parse().is_ok_and(is_far) {
         let why = "must be set to within 5 minutes of kube-apiserver's current time";
@@ -228,19 +243,8 @@ fn check_permission(request: &WriteRequest<'_>, rbac: &Rbac, verb: &str, signer:
 
 /// Whether the user may approve, sign or attest for a signer, or for all signers of its domain.
 fn is_permitted(request: &WriteRequest<'_>, rbac: &Rbac, verb: &str, signer: &str) -> bool {
-    let holds = |name: &str| {
-        let attributes = Access::Resource {
-            verb,
-            group: GROUP,
-            resource: "signers",
-            subresource: "",
-            namespace: "",
-            name,
-            fields: "",
-            labels: "",
-        };
-        rbac.decide(request.user, &attributes).is_ok()
-    };
+    let holds =
+        |name: &str| rbac.decide(request.user, &access(verb, [GROUP, "signers", ""], ["", name])).is_ok();
     let domain = signer.split('/').next().unwrap_or_default();
     holds(signer) || holds(&format!("{domain}/*"))
 }

@@ -7,19 +7,26 @@ use skep_object::Object;
 use skep_object::classes::newest_marked;
 use skep_object::well_known::INGRESS_CLASS;
 use skep_registry::hooks::{Operation, WriteRequest};
+use skep_views::{FromTree as _, Text, TextMap, views};
 use std::sync::Arc;
 
 /// API group of Ingresses and their classes.
 pub(crate) const GROUP: &str = "networking.k8s.io";
 
+views! {
+    struct Ingress {
+        annotations: TextMap = "metadata" / "annotations",
+        class: Option<Text> = "spec" / "ingressClassName",
+    }
+}
+
 /// Whether the write creates an Ingress without a class.
 pub(crate) fn needs_default(request: &WriteRequest<'_>, ingress: &Value) -> bool {
-    let annotated =
-        || ingress.pointer("/metadata/annotations").is_some_and(|all| all.get(INGRESS_CLASS).is_some());
+    let has_none =
+        |ingress: Ingress| ingress.class.is_none() && ingress.annotations.get(INGRESS_CLASS).is_none();
     request.operation == Operation::Create
         && is(request, GROUP, "ingresses")
-        && !annotated()
-        && ingress.pointer("/spec/ingressClassName").is_none_or(Value::is_null)
+        && has_none(Ingress::from_tree(ingress))
 }
 
 /// Sets the default class.

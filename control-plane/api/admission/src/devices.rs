@@ -1,15 +1,16 @@
 //! Permissions for devices: admin access (KEP-5018), which does not keep devices from others, needs a label of the namespace, and
 //! parts of a ResourceClaim's status need permissions of their own, so that drivers cannot allocate devices.
 
-use super::{at, is, list, text};
+use super::{access, at, is, list, text};
 use serde_json::Value;
 use skep_auth::authz::Rbac;
-use skep_auth::authz::rbac::Access;
 use skep_object::device_claims::{ADMIN_ACCESS, GROUP, allocation};
 use skep_object::validation::same;
 use skep_object::{FieldError, Object, Path, Status, well_known};
 use skep_registry::hooks::{Operation, WriteRequest};
 use skep_registry::request::UserInfo;
+use skep_views::pod::FieldRequirement;
+use skep_views::{FromTree as _, Present, View as _, views};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Verbs on `resourceclaims/binding`, of which one suffices: admission does not see how a client sends its change.
@@ -19,20 +20,46 @@ const ON_ANY_NODE: &[&str] = &["arbitrary-node:update", "arbitrary-node:patch"];
 /// The same for devices on the node on which the driver's pod runs.
 const ON_OWN_NODE: &[&str] = &["associated-node:update", "associated-node:patch"];
 
-fn is_admin(request: &Value) -> bool {
-    request.get("adminAccess") == Some(&Value::Bool(true))
+views! {
+    /// A ResourceClaim, or a template of one.
+    struct Claim: View {
+        spec: ClaimSpec = "spec",
+        allocation: Allocation = "status" / "allocation",
+    }
+
+    struct ClaimSpec {
+        requests: Box<[Request]> = "devices" / "requests",
+        of_template: Box<[Request]> = "spec" / "devices" / "requests",
+    }
+
+    struct Request {
+        is_admin: bool = "exactly" / "adminAccess",
+    }
+
+    struct Allocation {
+        devices: Box<[Device]> = "devices" / "results",
+        node_terms: Box<[NodeTerm]> = "nodeSelector" / "nodeSelectorTerms",
+    }
+
+    struct Device {
+        is_admin: bool = "adminAccess",
+    }
+
+    struct NodeTerm {
+        fields: Box<[FieldRequirement]> = "matchFields",
+        expressions: Box<[Present]> = "matchExpressions",
+    }
 }
 
-/// The first request in this list that asks for admin access.
-fn requested(object: &Value, path: &str) -> Option<Path> {
-    let asks = |request: &Value| request.get("exactly").is_some_and(is_admin);
-    let position = list(object, path).iter().position(asks)?;
+/// The first request that asks for admin access.
+fn requested(requests: &[Request]) -> Option<Path> {
+    let position = requests.iter().position(|request| request.is_admin)?;
     Some(Path::new("spec.devices.requests").index(position).child("adminAccess"))
 }
 
 /// The first device that a claim has with admin access.
-fn granted(claim: &Value) -> Option<Path> {
-    let position = list(claim, "/status/allocation/devices/results").iter().position(is_admin)?;
+fn granted(claim: &Claim) -> Option<Path> {
+    let position = claim.allocation.devices.iter().position(|device| device.is_admin)?;
     Some(Path::new("status.allocation.devices.results").index(position).child("adminAccess"))
 }
 
@@ -44,11 +71,13 @@ pub(crate) fn admin_access(request: &WriteRequest<'_>, new: &Value, old: Option<
     }
     match (&*row.plural, request.subresource, request.operation) {
         // Specs are immutable.
-        ("resourceclaims", "", Operation::Create) => requested(new, "/spec/devices/requests"),
-        ("resourceclaimtemplates", "", Operation::Create) => requested(new, "/spec/spec/devices/requests"),
+        ("resourceclaims", "", Operation::Create) => requested(&Claim::from_tree(new).spec.requests),
+        ("resourceclaimtemplates", "", Operation::Create) => {
+            requested(&Claim::from_tree(new).spec.of_template)
+        }
         ("resourceclaims", "status", _) => {
-            let had_it = || old.is_some_and(|old| granted(&old.value()).is_some());
-            granted(new).filter(|_| !had_it())
+            let had_it = || old.is_some_and(|old| granted(&Claim::decode(old)).is_some());
+            granted(&Claim::from_tree(new)).filter(|_| !had_it())
         }
         _ => None,
     }
@@ -80,20 +109,8 @@ pub(crate) fn check_status(
     let is_status = is(request, GROUP, "resourceclaims/status");
     let Some(old) = old.filter(|_| is_status).map(Object::value) else { return Ok(()) };
     let may = |verbs: &[&str], subresource: &str, namespace: &str, name: &str| {
-        verbs.iter().any(|&verb| {
-            let (group, resource) = (GROUP, "resourceclaims");
-            let access = Access::Resource {
-                verb,
-                group,
-                resource,
-                subresource,
-                namespace,
-                name,
-                fields: "",
-                labels: "",
-            };
-            rbac.decide(request.user, &access).is_ok()
-        })
+        let of = |verb| access(verb, [GROUP, "resourceclaims", subresource], [namespace, name]);
+        verbs.iter().any(|&verb| rbac.decide(request.user, &of(verb)).is_ok())
     };
     let mut errors = Vec::new();
     let changes = |path: &str| !same(at(new, path), at(&old, path));
@@ -143,15 +160,15 @@ fn changed_drivers<'v>(new: &'v Value, old: &'v Value) -> BTreeSet<&'v str> {
 
 /// Whether a service account's pod runs on the only node that can use the devices of a claim.
 fn runs_on_node_of(user: &UserInfo, claim: &Value) -> bool {
-    let [term] = list(claim, "/status/allocation/nodeSelector/nodeSelectorTerms") else { return false };
-    let ([field], []) = (list(term, "/matchFields"), list(term, "/matchExpressions")) else { return false };
-    let is_name = text(field, "/key") == "metadata.name" && text(field, "/operator") == "In";
+    let [term] = &*Claim::from_tree(claim).allocation.node_terms else { return false };
+    let ([field], []) = (&*term.fields, &*term.expressions) else { return false };
+    let is_name = field.key == "metadata.name" && field.operator == "In";
     let ([node], Some([own])) =
-        (list(field, "/values"), user.extra.get(well_known::AUTHENTICATED_NODE).map(Vec::as_slice))
+        (&*field.values, user.extra.get(well_known::AUTHENTICATED_NODE).map(Vec::as_slice))
     else {
         return false;
     };
-    is_name && node == own && user.name.starts_with("system:serviceaccount:")
+    is_name && **node == **own && user.name.starts_with("system:serviceaccount:")
 }
 
 #[cfg(test)]

@@ -1,15 +1,26 @@
 //! Privilege escalation prevention: a user may only grant permissions that they hold. Exceptions: the verb `escalate` on
 //! roles, and the verb `bind` on the role of a binding. Either can be limited to names of roles.
 
-use super::{forbidden, text};
+use super::{access, forbidden};
 use serde_json::Value;
 use skep_auth::authz::defaults::GROUP;
-use skep_auth::authz::rbac::{Access, Rule};
+use skep_auth::authz::rbac::Rule;
 use skep_auth::authz::{Rbac, escalate};
 use skep_object::{Object, Status};
 use skep_registry::hooks::{Operation, WriteRequest};
+use skep_views::{FromTree as _, Present, Reference, views};
 
 const NOT_CLUSTER_ADMIN: &str = "must have cluster-admin privileges to use the aggregationRule";
+
+views! {
+    struct Role {
+        selectors: Box<[Present]> = "aggregationRule" / "clusterRoleSelectors",
+    }
+
+    struct Binding {
+        role: Reference = "roleRef",
+    }
+}
 
 /// Rejects a role or binding that grants more than its author holds.
 pub(crate) fn check(
@@ -50,16 +61,7 @@ pub(crate) fn differs_only_for_gc(new: &Value, old: &Value) -> bool {
 }
 
 fn is_allowed(request: &WriteRequest<'_>, rbac: &Rbac, verb: &str, resource: &str, name: &str) -> bool {
-    let attributes = Access::Resource {
-        verb,
-        group: GROUP,
-        resource,
-        subresource: "",
-        namespace: request.namespace,
-        name,
-        fields: "",
-        labels: "",
-    };
+    let attributes = access(verb, [GROUP, resource, ""], [request.namespace, name]);
     rbac.decide(request.user, &attributes).is_ok()
 }
 
@@ -91,10 +93,7 @@ fn role(request: &WriteRequest<'_>, new: &Value, old: Option<&Value>, rbac: &Rba
         return Ok(());
     }
     require_rules(request, rbac, &rules(new))?;
-    let aggregates = |role: &Value| {
-        let selectors = role.pointer("/aggregationRule/clusterRoleSelectors").and_then(Value::as_array);
-        selectors.is_some_and(|all| !all.is_empty())
-    };
+    let aggregates = |role: &Value| !Role::from_tree(role).selectors.is_empty();
     if aggregates(new) || old.is_some_and(aggregates) {
         require_rules(request, rbac, &Rule::everything())
             .map_err(|_| forbidden(request, NOT_CLUSTER_ADMIN))?;
@@ -109,7 +108,8 @@ fn rules(role: &Value) -> Vec<Rule> {
 }
 
 fn binding(request: &WriteRequest<'_>, new: &Value, rbac: &Rbac) -> Result<(), Status> {
-    let (kind, name) = (text(new, "/roleRef/kind"), text(new, "/roleRef/name"));
+    let role = Binding::from_tree(new).role;
+    let (kind, name) = (&*role.kind, &*role.name);
     let (resource, namespace) = match kind {
         "ClusterRole" => ("clusterroles", ""),
         "Role" => ("roles", request.namespace),

@@ -44,6 +44,7 @@ pub use settings::{Plugin, Settings};
 use event_rate::EventRate;
 use serde_json::Value;
 use skep_auth::authz::Rbac;
+use skep_auth::authz::rbac::Access;
 use skep_macros::dyn_async;
 use skep_metrics::Exposition;
 use skep_object::json::{at, list, text};
@@ -391,6 +392,15 @@ fn is_review(request: &WriteRequest<'_>) -> bool {
                     | "subjectaccessreviews"
             )
     )
+}
+
+/// An access without selectors, for writes that need further permissions.
+fn access<'a>(
+    verb: &'a str,
+    [group, resource, subresource]: [&'a str; 3],
+    [namespace, name]: [&'a str; 2],
+) -> Access<'a> {
+    Access::Resource { verb, group, resource, subresource, namespace, name, fields: "", labels: "" }
 }
 
 /// 403 for the object of a write.

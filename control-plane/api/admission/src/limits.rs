@@ -5,7 +5,9 @@ use serde_json::{Map, Value, json};
 use skep_object::pod::amounts::{Amounts, Part, amounts, spec_amounts};
 use skep_object::{Object, Quantity, Status};
 use skep_registry::hooks::{Operation, WriteRequest};
+use skep_views::{Text, View as _, views};
 use std::cmp::Ordering;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Annotation that lists the defaults that were set.
@@ -26,19 +28,29 @@ pub(crate) fn is_deleting(old: Option<&Object>) -> bool {
     old.is_some_and(|old| old.meta().deleting())
 }
 
-fn items(range: &Value) -> &[Value] {
-    list(range, "/spec/limits")
+views! {
+    struct LimitRange: View {
+        limits: Box<[Limit]> = "spec" / "limits",
+    }
+
+    struct Limit {
+        kind: Text = "type",
+        min: BTreeMap<Text, Quantity> = "min",
+        max: BTreeMap<Text, Quantity> = "max",
+        max_ratio: BTreeMap<Text, Quantity> = "maxLimitRequestRatio",
+        /// The defaults stay trees, since they are written to pods.
+        default_requests: Value = "defaultRequest",
+        default_limits: Value = "default",
+    }
 }
 
 /// Sets default requests and limits of containers. Claims have none.
 pub(crate) fn fill(pod: &mut Value, ranges: &[Arc<Object>]) {
     for range in ranges {
-        let range = range.value();
         let (mut requests, mut limits) = (Map::new(), Map::new());
-        for limit in items(&range).iter().filter(|limit| text(limit, "/type") == "Container") {
-            let entries = |key: &str| limit.get(key).and_then(Value::as_object).cloned().unwrap_or_default();
-            requests.extend(entries("defaultRequest"));
-            limits.extend(entries("default"));
+        for limit in LimitRange::decode(range).limits.iter().filter(|limit| limit.kind == "Container") {
+            requests.extend(limit.default_requests.as_object().cloned().unwrap_or_default());
+            limits.extend(limit.default_limits.as_object().cloned().unwrap_or_default());
         }
         let mut defaulted = Vec::new();
         for (key, what) in [("containers", "container"), ("initContainers", "init container")] {
@@ -99,9 +111,9 @@ pub(crate) fn check(
 ) -> Result<(), Status> {
     let violations_of = if request.resource.plural == "pods" { pod_violations } else { claim_violations };
     for range in ranges {
-        let range = range.value();
         let mut seen: Vec<String> = Vec::new();
-        for message in items(&range).iter().flat_map(|limit| violations_of(object, limit)) {
+        for message in LimitRange::decode(range).limits.iter().flat_map(|limit| violations_of(object, limit))
+        {
             if !seen.contains(&message) {
                 seen.push(message);
             }
@@ -118,8 +130,8 @@ pub(crate) fn check(
 }
 
 /// How a pod or its containers violate a limit.
-fn pod_violations(pod: &Value, limit: &Value) -> Vec<String> {
-    match text(limit, "/type") {
+fn pod_violations(pod: &Value, limit: &Limit) -> Vec<String> {
+    match &*limit.kind {
         "Container" => {
             let containers = list(pod, "/spec/containers").iter().chain(list(pod, "/spec/initContainers"));
             let of_container = |container: &Value| {
@@ -137,18 +149,19 @@ fn pod_violations(pod: &Value, limit: &Value) -> Vec<String> {
 }
 
 /// How a claim violates a limit. Only what it requests counts.
-fn claim_violations(claim: &Value, limit: &Value) -> Vec<String> {
+fn claim_violations(claim: &Value, limit: &Limit) -> Vec<String> {
     const KIND: &str = "PersistentVolumeClaim";
     let mut wrong = Vec::new();
-    if text(limit, "/type") != KIND {
+    if limit.kind != KIND {
         return wrong;
     }
     let requested = amounts(at(claim, "/spec/resources/requests"));
-    for (bounds, word, excess) in [("min", "minimum", Ordering::Less), ("max", "maximum", Ordering::Greater)]
+    for (bounds, word, excess) in
+        [(&limit.min, "minimum", Ordering::Less), (&limit.max, "maximum", Ordering::Greater)]
     {
-        for (name, bound) in amounts(limit.get(bounds)) {
+        for (name, &bound) in bounds {
             let says = format!("{word} {name} usage per {KIND} is {bound}");
-            match requested.get(&name) {
+            match requested.get(name.as_str()) {
                 None => wrong.push(format!("{says}.  No request is specified")),
                 Some(given) if given.cmp(&bound) == excess => {
                     wrong.push(format!("{says}, but request is {given}"));
@@ -161,31 +174,30 @@ fn claim_violations(claim: &Value, limit: &Value) -> Vec<String> {
 }
 
 /// The violated bounds of a limit, with upstream's messages.
-fn violations(kind: &str, limit: &Value, requested: &Amounts, most: &Amounts) -> Vec<String> {
-    let bounds = |key: &str| amounts(limit.get(key));
+fn violations(kind: &str, limit: &Limit, requested: &Amounts, most: &Amounts) -> Vec<String> {
     let mut wrong = Vec::new();
-    for (name, bound) in bounds("min") {
+    for (name, &bound) in &limit.min {
         let says = format!("minimum {name} usage per {kind} is {bound}");
-        match (requested.get(&name), most.get(&name)) {
+        match (requested.get(name.as_str()), most.get(name.as_str())) {
             (None, _) => wrong.push(format!("{says}.  No request is specified")),
             (Some(given), _) if *given < bound => wrong.push(format!("{says}, but request is {given}")),
             (_, Some(given)) if *given < bound => wrong.push(format!("{says}, but limit is {given}")),
             _ => {}
         }
     }
-    for (name, bound) in bounds("max") {
+    for (name, &bound) in &limit.max {
         let says = format!("maximum {name} usage per {kind} is {bound}");
-        match (requested.get(&name), most.get(&name)) {
+        match (requested.get(name.as_str()), most.get(name.as_str())) {
             (_, None) => wrong.push(format!("{says}.  No limit is specified")),
             (_, Some(given)) if *given > bound => wrong.push(format!("{says}, but limit is {given}")),
             (Some(given), _) if *given > bound => wrong.push(format!("{says}, but request is {given}")),
             _ => {}
         }
     }
-    for (name, bound) in bounds("maxLimitRequestRatio") {
+    for (name, &bound) in &limit.max_ratio {
         let says = format!("{name} max limit to request ratio per {kind} is {bound}");
         let some = |amount: Option<&Quantity>| amount.copied().filter(|a| !a.is_zero());
-        match (some(requested.get(&name)), some(most.get(&name))) {
+        match (some(requested.get(name.as_str())), some(most.get(name.as_str()))) {
             (None, _) => wrong.push(format!("{says}, but no request is specified or request is 0")),
             (_, None) => wrong.push(format!("{says}, but no limit is specified or limit is 0")),
             (Some(requested), Some(most)) => {

@@ -1,19 +1,27 @@
 //! Keeps the addresses of load balancers with their Services.
 
-use super::{forbidden, is, list};
+use super::{access, forbidden, is};
 use serde_json::Value;
 use skep_auth::authz::rbac::Access;
 use skep_object::{Object, Status};
 use skep_pools::Pool;
 use skep_registry::hooks::WriteRequest;
+use skep_views::service::Ingress;
+use skep_views::{FromTree as _, View as _, views};
 use std::collections::HashSet;
 use std::sync::Arc;
 
 /// The annotation of a pool that allows a change to take addresses from Services.
 const RELEASE: &str = "network.skep.dev/release-addresses";
 
-fn addresses(service: &Value) -> impl Iterator<Item = &str> {
-    list(service, "/status/loadBalancer/ingress").iter().filter_map(|entry| entry["ip"].as_str())
+views! {
+    struct Service: View {
+        ingress: Box<[Ingress]> = "status" / "loadBalancer" / "ingress",
+    }
+}
+
+fn addresses(service: &Service) -> impl Iterator<Item = &str> {
+    service.ingress.iter().map(|entry| &*entry.ip).filter(|ip| !ip.is_empty())
 }
 
 /// Rejects a new address in the status of a Service, unless the user may write those of all namespaces, as controllers of load balancers
@@ -27,21 +35,10 @@ pub(crate) fn check_status(
     if !is(request, "", "services/status") {
         return Ok(());
     }
-    let old = old.map(Object::value).unwrap_or_default();
+    let (new, old) = (Service::from_tree(new), old.map(Service::decode).unwrap_or_default());
     let before: HashSet<&str> = addresses(&old).collect();
-    let may = |verb| {
-        allows(&Access::Resource {
-            verb,
-            group: "",
-            resource: "services",
-            subresource: "status",
-            namespace: "",
-            name: "",
-            fields: "",
-            labels: "",
-        })
-    };
-    match addresses(new).find(|address| !before.contains(address)) {
+    let may = |verb| allows(&access(verb, ["", "services", "status"], ["", ""]));
+    match addresses(&new).find(|address| !before.contains(address)) {
         Some(address) if !may("update") && !may("patch") => Err(forbidden(
             request,
             format!(
@@ -69,9 +66,9 @@ pub(crate) fn check_pool(
         return Ok(());
     }
     for service in services() {
-        let (meta, tree) = (service.meta(), service.value());
+        let (meta, view) = (service.meta(), Service::decode(&service));
         let has = |pool: &Pool, address| pool.contains(address) && pool.admits(&meta.namespace);
-        let mut own = addresses(&tree).filter_map(|text| text.parse().ok());
+        let mut own = addresses(&view).filter_map(|text| text.parse().ok());
         if let Some(address) = own.find(|address| has(&before, *address) && !has(&after, *address)) {
             let (namespace, name) = (&meta.namespace, &meta.name);
             let why = format!(

@@ -2,18 +2,22 @@
 //! mirror pods, and the status of pods on its node, and may request tokens and certificates for those pods. The node authorizer
 //! controls reads.
 
-use super::{forbidden, list, text};
+use super::{access, forbidden};
 use serde::Deserialize;
 use serde_json::Value;
 use skep_auth::authz::Rbac;
 use skep_auth::authz::node::{LEASES, name_of};
-use skep_auth::authz::rbac::Access;
 use skep_object::certificates::{Request, signers};
 use skep_object::pod::refs;
 use skep_object::validation::same;
 use skep_object::{GroupResource, Object, Status, well_known};
 use skep_registry::hooks::{Operation, WriteRequest};
-use std::collections::BTreeSet;
+use skep_views::certificates::SigningRequest;
+use skep_views::{
+    FromTree as _, Header, PersistentVolume, PersistentVolumeClaim, Present, Reference, Text, TextMap,
+    View as _, views,
+};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// The node of a pod, and the fields that it must not change. Nodes write pods often, so the rest is not decoded.
@@ -41,6 +45,94 @@ struct GuardedSpec {
 struct GuardedStatus {
     resource_claim_statuses: Option<Value>,
     extended_resource_claim_status: Option<Value>,
+}
+
+views! {
+    /// A pod or a ResourceSlice.
+    struct OfNode: View {
+        node_name: Text = "spec" / "nodeName",
+    }
+
+    struct MirrorPod {
+        owners: Box<[Owner]> = "metadata" / "ownerReferences",
+        node_name: Text = "spec" / "nodeName",
+    }
+
+    struct Owner {
+        api_version: Text = "apiVersion",
+        kind: Text = "kind",
+        name: Text = "name",
+        uid: Text = "uid",
+        controller: bool = "controller",
+        blocks_deletion: bool = "blockOwnerDeletion",
+    }
+
+    /// A pod for which a token or a certificate is requested.
+    struct Pod: View {
+        annotations: TextMap = "metadata" / "annotations",
+        spec: PodSpec = "spec",
+    }
+
+    struct PodSpec {
+        node_name: Text = "nodeName",
+        account: Text = "serviceAccountName",
+        volumes: Box<[Volume]> = "volumes",
+    }
+
+    struct Volume {
+        name: Text = "name",
+        claim: Text = "persistentVolumeClaim" / "claimName",
+        ephemeral: Option<Present> = "ephemeral",
+        driver: Text = "csi" / "driver",
+        sources: Box<[Projection]> = "projected" / "sources",
+    }
+
+    struct Projection {
+        token: Option<Token> = "serviceAccountToken",
+        signer: Option<Text> = "podCertificate" / "signerName",
+    }
+
+    struct Token {
+        audience: Text = "audience",
+    }
+
+    struct CsiDriver: View {
+        tokens: Box<[Token]> = "spec" / "tokenRequests",
+    }
+
+    struct Node: View {
+        labels: BTreeMap<Text, Text> = "metadata" / "labels",
+        spec: NodeSpec = "spec",
+    }
+
+    struct NodeSpec {
+        pod_cidr: Text = "podCIDR",
+        pod_cidrs: Box<[Text]> = "podCIDRs",
+        config_source: Option<Present> = "configSource",
+    }
+
+    struct TokenRequest {
+        spec: TokenSpec = "spec",
+    }
+
+    struct TokenSpec {
+        bound: Reference = "boundObjectRef",
+        audiences: Box<[Text]> = "audiences",
+    }
+
+    struct PodCertificateRequest {
+        spec: CertificateSpec = "spec",
+    }
+
+    struct CertificateSpec {
+        signer: Text = "signerName",
+        node: Text = "nodeName",
+        node_uid: Text = "nodeUID",
+        pod: Text = "podName",
+        pod_uid: Text = "podUID",
+        account: Text = "serviceAccountName",
+        account_uid: Text = "serviceAccountUID",
+    }
 }
 
 /// Finds an object by group, plural, namespace and name.
@@ -132,7 +224,7 @@ impl Check<'_> {
 
     fn pod(&self) -> Result<(), Status> {
         let (node, name) = (self.node, self.request.name);
-        let runs_here = |pod: &Object| pod.read::<GuardedPod>().is_ok_and(|pod| pod.spec.node_name == node);
+        let runs_here = |pod: &Object| OfNode::decode(pod).node_name == node;
         match (self.request.subresource, self.request.operation) {
             ("", Operation::Create) => self.mirror(),
             ("", Operation::Delete) if self.old.is_some_and(runs_here) => Ok(()),
@@ -144,7 +236,8 @@ impl Check<'_> {
             )),
             ("status", Operation::Update) => self.pod_status(),
             ("eviction", Operation::Create) => {
-                let name = if name.is_empty() { text(self.new, "/metadata/name") } else { name };
+                let sent = Header::from_tree(self.new).metadata.name;
+                let name = if name.is_empty() { &sent } else { name };
                 let pod = self.existing("pods", self.request.namespace, name)?;
                 if runs_here(&pod) {
                     return Ok(());
@@ -166,7 +259,8 @@ impl Check<'_> {
                 refs::MIRROR
             ));
         }
-        if text(pod, "/spec/nodeName") != node {
+        let MirrorPod { owners, node_name } = MirrorPod::from_tree(pod);
+        if node_name != node {
             return self
                 .refuse(format!("node {node:?} can only create pods with spec.nodeName set to itself"));
         }
@@ -175,26 +269,22 @@ impl Check<'_> {
                 "node {node:?} can only create pods with {which} owner reference set to itself"
             ))
         };
-        let owner = match list(pod, "/metadata/ownerReferences") {
+        let owner = match &*owners {
             [] => return itself("an"),
             [owner] => owner,
             _ => return itself("a single"),
         };
-        let flag = |key: &str| owner.get(key).and_then(Value::as_bool) == Some(true);
-        if text(owner, "/apiVersion") != "v1"
-            || text(owner, "/kind") != "Node"
-            || text(owner, "/name") != node
-        {
+        if owner.api_version != "v1" || owner.kind != "Node" || owner.name != node {
             return itself("an");
         }
-        if !flag("controller") {
+        if !owner.controller {
             return itself("a controller");
         }
-        if flag("blockOwnerDeletion") {
+        if owner.blocks_deletion {
             return self
                 .refuse(format!("node {node:?} must not set blockOwnerDeletion on an owner reference"));
         }
-        let (found, sent_uid) = (self.existing("nodes", "", node)?, text(owner, "/uid"));
+        let (found, sent_uid) = (self.existing("nodes", "", node)?, &*owner.uid);
         let uid = &found.meta().uid;
         if **uid != *sent_uid {
             return self.refuse(format!("node {node} UID mismatch: expected {sent_uid} got {uid}"));
@@ -239,9 +329,9 @@ impl Check<'_> {
         if name != node {
             return self.refuse(format!("node {node:?} is not allowed to modify node {name:?}"));
         }
-        self.pod_ranges()?;
-        let source = "/spec/configSource";
-        let has_source = self.new.pointer(source).is_some_and(|s| !s.is_null());
+        let new = Node::from_tree(self.new);
+        self.pod_ranges(&new)?;
+        let has_source = new.spec.config_source.is_some();
         match (self.request.operation, self.old) {
             (Operation::Create, _) => {
                 if has_source {
@@ -249,7 +339,7 @@ impl Check<'_> {
                         "node {node:?} is not allowed to create pods with a non-nil configSource"
                     ));
                 }
-                match forbidden_labels(self.new, &Value::Null).as_str() {
+                match forbidden_labels(&new, &Node::default()).as_str() {
                     "" => Ok(()),
                     labels => self.refuse(format!(
                         "node {node:?} is not allowed to set the following labels: {labels}"
@@ -259,7 +349,7 @@ impl Check<'_> {
             (Operation::Update, Some(old)) => {
                 let old = &old.value();
                 let changed = |pointer: &str| !same(self.new.pointer(pointer), old.pointer(pointer));
-                if has_source && changed(source) {
+                if has_source && changed("/spec/configSource") {
                     return self.refuse(format!(
                         "node {node:?} is not allowed to update configSource to a new non-nil configSource"
                     ));
@@ -271,7 +361,7 @@ impl Check<'_> {
                         return self.refuse(format!("node {node:?} is not allowed to modify {what}"));
                     }
                 }
-                match forbidden_labels(self.new, old).as_str() {
+                match forbidden_labels(&new, &Node::from_tree(old)).as_str() {
                     "" => Ok(()),
                     labels => self.refuse(format!("is not allowed to modify labels: {labels}")),
                 }
@@ -281,14 +371,16 @@ impl Check<'_> {
     }
 
     /// A node that chose its pod ranges would get the packets for the pods of others.
-    fn pod_ranges(&self) -> Result<(), Status> {
-        let ranges = |node: &Value| -> BTreeSet<String> {
-            let listed = node["spec"]["podCIDRs"].as_array().into_iter().flatten();
-            let all = listed.chain([&node["spec"]["podCIDR"]]).filter_map(Value::as_str);
-            all.filter(|range| !range.is_empty()).map(str::to_owned).collect()
-        };
-        let chosen = ranges(self.new);
-        let is_given = || chosen.is_subset(&self.old.map(|old| ranges(&old.value())).unwrap_or_default());
+    fn pod_ranges(&self, new: &Node) -> Result<(), Status> {
+        fn ranges(node: &Node) -> BTreeSet<&Text> {
+            node.spec
+                .pod_cidrs
+                .iter()
+                .chain([&node.spec.pod_cidr])
+                .filter(|range| !range.is_empty())
+                .collect()
+        }
+        let is_given = || ranges(new).is_subset(&ranges(&self.old.map(Node::decode).unwrap_or_default()));
         if !self.lookup.allocates_pod_ranges || self.request.subresource == "status" || is_given() {
             return Ok(());
         }
@@ -326,11 +418,11 @@ impl Check<'_> {
 
     fn slice(&self) -> Result<(), Status> {
         let (slice, verb) = match (self.request.operation, self.old) {
-            (Operation::Create, _) => (self.new.clone(), "create"),
-            (Operation::Delete, Some(old)) => (old.value(), "delete"),
+            (Operation::Create, _) => (OfNode::from_tree(self.new), "create"),
+            (Operation::Delete, Some(old)) => (OfNode::decode(old), "delete"),
             _ => return Ok(()),
         };
-        if text(&slice, "/spec/nodeName") == self.node {
+        if slice.node_name == self.node {
             return Ok(());
         }
         self.refuse(format!("can only {verb} ResourceSlice with the same NodeName as the requesting node"))
@@ -338,13 +430,13 @@ impl Check<'_> {
 
     /// An agent may only request certificates for its own user name.
     fn certificate(&self) -> Result<(), Status> {
-        let signer = text(self.new, "/spec/signerName");
-        let of_nodes = [signers::KUBELET_CLIENT, signers::KUBELET_SERVING].contains(&signer);
+        let spec = SigningRequest::from_tree(self.new).spec;
+        let of_nodes = [signers::KUBELET_CLIENT, signers::KUBELET_SERVING].contains(&&*spec.signer_name);
         if self.request.operation != Operation::Create || !of_nodes {
             return Ok(());
         }
         let node = self.node;
-        match Request::from_base64(text(self.new, "/spec/request")) {
+        match Request::from_base64(&spec.request) {
             Err(why) => self.refuse(format!("unable to parse csr: {why}")),
             Ok(csr) if csr.common_name == self.request.user.name => Ok(()),
             Ok(_) => self.refuse(format!("can only create a node CSR with CN=system:node:{node}")),
@@ -358,15 +450,14 @@ impl Check<'_> {
         if self.request.operation != Operation::Create || !self.request.subresource.is_empty() {
             return self.refuse(format!("unexpected operation, node {node:?} can only create requests"));
         }
-        let spec = |field: &str| self.new["spec"][field].as_str().unwrap_or_default();
-        if spec("nodeName") != node {
+        let spec = PodCertificateRequest::from_tree(self.new).spec;
+        if spec.node != node {
             return self.refuse(format!(
                 "PodCertificateRequest.Spec.NodeName={:?}, which is not the requesting node {node:?}",
-                spec("nodeName")
+                spec.node
             ));
         }
-        let named = |resource: &'static str, namespace: &str, field: &str| {
-            let (name, uid) = (spec(&format!("{field}Name")), spec(&format!("{field}UID")));
+        let named = |resource: &'static str, namespace: &str, field: &str, name: &str, uid: &str| {
             match (self.lookup.find)("", resource, namespace, name)? {
                 Some(found) if *found.meta().uid == *uid => Ok(found),
                 _ => self.refuse(format!(
@@ -374,41 +465,34 @@ impl Check<'_> {
                 )),
             }
         };
-        named("nodes", "", "node")?;
-        let pod = named("pods", namespace, "pod")?.value();
-        let shown = format!("{namespace}/{}", spec("podName"));
-        if text(&pod, "/spec/nodeName") != node {
+        named("nodes", "", "node", &spec.node, &spec.node_uid)?;
+        let pod = Pod::decode(&*named("pods", namespace, "pod", &spec.pod, &spec.pod_uid)?);
+        let shown = format!("{namespace}/{}", spec.pod);
+        if pod.spec.node_name != node {
             return self.refuse(format!(
                 "pod {shown:?} is not running on node {node:?} named in the PodCertificateRequest"
             ));
         }
-        if refs::is_mirror(&pod) {
+        if pod.annotations.get(refs::MIRROR).is_some() {
             return self.refuse(format!("pod {shown:?} is a mirror pod"));
         }
-        let (account, of_pod) = (spec("serviceAccountName"), text(&pod, "/spec/serviceAccountName"));
+        let (account, of_pod) = (&*spec.account, &*pod.spec.account);
         if account != of_pod {
             return self.refuse(format!(
                 "PodCertificateRequest for pod {shown:?} contains serviceAccountName ({account:?}) that differs from \
                  running pod ({of_pod:?})"
             ));
         }
-        named("serviceaccounts", namespace, "serviceAccount")?;
-        let signer = spec("signerName");
-        let mut sources = list(&pod, "/spec/volumes").iter().flat_map(|v| list(v, "/projected/sources"));
-        if sources.any(|source| source["podCertificate"]["signerName"] == signer) {
+        named("serviceaccounts", namespace, "serviceAccount", account, &spec.account_uid)?;
+        let signer = &*spec.signer;
+        let mut sources = pod.spec.volumes.iter().flat_map(|volume| volume.sources.iter());
+        if sources.any(|source| source.signer.as_deref() == Some(signer)) {
             return Ok(());
         }
-        let attributes = Access::Resource {
-            verb: "request-serviceaccounts-podcertificate-signer",
-            group: "certificates.k8s.io",
-            // In a rule, a slash would start a subresource.
-            resource: &signer.replace('/', ":"),
-            subresource: "",
-            namespace,
-            name: account,
-            fields: "",
-            labels: "",
-        };
+        // In a rule, a slash would start a subresource.
+        let resource = signer.replace('/', ":");
+        let verb = "request-serviceaccounts-podcertificate-signer";
+        let attributes = access(verb, ["certificates.k8s.io", &resource, ""], [namespace, account]);
         if self.lookup.authorizer.decide(self.request.user, &attributes).is_ok() {
             return Ok(());
         }
@@ -422,68 +506,50 @@ impl Check<'_> {
         if request.operation != Operation::Create || request.subresource != "token" {
             return Ok(());
         }
-        let bound = self.new.pointer("/spec/boundObjectRef").unwrap_or(&Value::Null);
-        let field = |key: &str| bound.get(key).and_then(Value::as_str).unwrap_or_default();
-        if field("apiVersion") != "v1" || field("kind") != "Pod" || field("name").is_empty() {
+        let TokenSpec { bound, audiences } = TokenRequest::from_tree(self.new).spec;
+        if bound.api_version != "v1" || bound.kind != "Pod" || bound.name.is_empty() {
             return self.refuse("node requested token not bound to a pod");
         }
-        let uid = field("uid");
+        let uid = &*bound.uid;
         if uid.is_empty() {
             return self.refuse("node requested token with a pod binding without a uid");
         }
-        let pod = self.existing("pods", request.namespace, field("name"))?;
+        let pod = self.existing("pods", request.namespace, &bound.name)?;
         if *pod.meta().uid != *uid {
             return self.refuse(format!(
                 "the UID in the bound object reference ({uid}) does not match the UID in record. The object might \
                  have been deleted and then recreated"
             ));
         }
-        let pod = pod.value();
-        if text(&pod, "/spec/nodeName") != self.node {
+        let spec = Pod::decode(&pod).spec;
+        if spec.node_name != self.node {
             return self.refuse("node requested token bound to a pod scheduled on a different node");
         }
-        self.audience(&pod)
+        self.audience(&audiences, &spec.volumes, &pod.meta().name)
     }
 
     /// An agent may only request tokens for audiences that the pod's volumes name.
-    fn audience(&self, pod: &Value) -> Result<(), Status> {
-        let audience = match list(self.new, "/spec/audiences") {
+    fn audience(&self, requested: &[Text], volumes: &[Volume], pod: &str) -> Result<(), Status> {
+        let audience = match requested {
             [] => "",
-            [one] => one.as_str().unwrap_or_default(),
+            [one] => one.as_str(),
             _ => return self.refuse("node may only request 0 or 1 audiences"),
         };
-        let named = |source: &Value| {
-            let token = source.get("serviceAccountToken").filter(|token| !token.is_null());
-            token.is_some_and(|token| text(token, "/audience") == audience)
-        };
+        let is_named = |token: &Token| token.audience == audience;
         let mut missing = None;
-        for volume in list(pod, "/spec/volumes") {
-            if list(volume, "/projected/sources").iter().any(named) {
+        for volume in volumes {
+            if volume.sources.iter().filter_map(|source| source.token.as_ref()).any(is_named) {
                 return Ok(());
             }
-            match self.driver(volume, text(pod, "/metadata/name")) {
-                Ok(Some(driver))
-                    if list(&driver, "/spec/tokenRequests")
-                        .iter()
-                        .any(|t| text(t, "/audience") == audience) =>
-                {
-                    return Ok(());
-                }
+            match self.driver(volume, pod) {
+                Ok(Some(driver)) if driver.tokens.iter().any(is_named) => return Ok(()),
                 Ok(_) => {}
                 Err(status) if status.is_not_found() => missing = missing.or(Some(status.message)),
                 Err(status) => return Err(status),
             }
         }
-        let attributes = Access::Resource {
-            verb: "request-serviceaccounts-token-audience",
-            group: "",
-            resource: audience,
-            subresource: "",
-            namespace: self.request.namespace,
-            name: self.request.name,
-            fields: "",
-            labels: "",
-        };
+        let verb = "request-serviceaccounts-token-audience";
+        let attributes = access(verb, ["", audience, ""], [self.request.namespace, self.request.name]);
         let user = self.request.user;
         if self.lookup.authorizer.decide(user, &attributes).is_ok() {
             return Ok(());
@@ -499,36 +565,39 @@ impl Check<'_> {
     }
 
     /// The CSIDriver of a volume, named by the pod itself or by the volume bound to its claim. 404 if an object on that way is missing.
-    fn driver(&self, volume: &Value, pod: &str) -> Result<Option<Value>, Status> {
+    fn driver(&self, volume: &Volume, pod: &str) -> Result<Option<CsiDriver>, Status> {
         let non_empty = |text: &str| Some(text.to_owned()).filter(|text| !text.is_empty());
         let get = |group: &'static str, resource: &'static str, namespace: &str, name: &str| {
             let found = (self.lookup.find)(group, resource, namespace, name)?;
             let missing =
                 || Status::not_found(&GroupResource::new(group, resource.trim_end_matches('s')), name);
-            found.map(|object| object.value()).ok_or_else(missing)
+            found.ok_or_else(missing)
         };
-        let ephemeral = volume.get("ephemeral").filter(|source| !source.is_null());
-        let claim = non_empty(text(volume, "/persistentVolumeClaim/claimName"))
-            .or_else(|| ephemeral.map(|_| format!("{pod}-{}", text(volume, "/name"))));
+        let claim =
+            non_empty(&volume.claim).or_else(|| volume.ephemeral.map(|_| format!("{pod}-{}", volume.name)));
         let name = match claim {
-            None => non_empty(text(volume, "/csi/driver")),
+            None => non_empty(&volume.driver),
             Some(claim) => {
                 let claim = get("", "persistentvolumeclaims", self.request.namespace, &claim)?;
-                let volume = get("", "persistentvolumes", "", text(&claim, "/spec/volumeName"))?;
-                non_empty(text(&volume, "/spec/csi/driver"))
+                let volume = get(
+                    "",
+                    "persistentvolumes",
+                    "",
+                    &PersistentVolumeClaim::decode(&claim).spec.volume_name,
+                )?;
+                PersistentVolume::decode(&volume).spec.csi.and_then(|csi| non_empty(&csi.driver?))
             }
         };
-        name.map(|name| get("storage.k8s.io", "csidrivers", "", &name)).transpose()
+        let driver = name.map(|name| get("storage.k8s.io", "csidrivers", "", &name)).transpose()?;
+        Ok(driver.as_deref().map(CsiDriver::decode))
     }
 }
 
 /// The changed labels that an agent may not set, comma-separated.
-fn forbidden_labels(new: &Value, old: &Value) -> String {
-    let labels = |tree: &Value| tree.pointer("/metadata/labels").and_then(Value::as_object).cloned();
-    let (new, old) = (labels(new).unwrap_or_default(), labels(old).unwrap_or_default());
-    let keys: BTreeSet<&String> = new.keys().chain(old.keys()).collect();
-    let changed = keys.into_iter().filter(|key| new.get(*key) != old.get(*key));
-    changed.filter(|key| !may_label(key)).cloned().collect::<Vec<_>>().join(", ")
+fn forbidden_labels(new: &Node, old: &Node) -> String {
+    let keys: BTreeSet<&str> = new.labels.keys().chain(old.labels.keys()).map(Text::as_str).collect();
+    let changed = keys.into_iter().filter(|key| new.labels.get(*key) != old.labels.get(*key));
+    changed.filter(|key| !may_label(key)).collect::<Vec<_>>().join(", ")
 }
 
 fn may_label(key: &str) -> bool {

@@ -1,12 +1,11 @@
 //! OwnerReferencesPermissionEnforcement: changing the owners of an object requires the permission to delete it; setting
 //! `blockOwnerDeletion` requires the permission to set the owner's finalizers.
 
-use super::{forbidden, is};
+use super::{access, forbidden, is};
 use serde::Deserialize;
 use serde_json::Value;
 use skep_api::ResourceTable;
 use skep_auth::authz::Rbac;
-use skep_auth::authz::rbac::Access;
 use skep_object::meta::OwnerReference;
 use skep_object::{GroupVersion, GroupVersionKind, Object, Status};
 use skep_registry::hooks::{Operation, WriteRequest};
@@ -40,16 +39,11 @@ pub(crate) fn check(
         return Ok(());
     }
     if request.operation != Operation::Create {
-        let attributes = Access::Resource {
-            verb: "delete",
-            group: &row.gvk.group,
-            resource: &row.plural,
-            subresource: request.subresource,
-            namespace: request.namespace,
-            name: request.name,
-            fields: "",
-            labels: "",
-        };
+        let attributes = access(
+            "delete",
+            [&row.gvk.group, &row.plural, request.subresource],
+            [request.namespace, request.name],
+        );
         rbac.decide(request.user, &attributes).map_err(|why| {
             let why = format!("cannot set an ownerRef on a resource you can't delete: {why}, <nil>");
             forbidden(request, why)
@@ -63,16 +57,7 @@ pub(crate) fn check(
         return Ok(());
     }
     let finalize = |group: &str, resource: &str, namespace: &str, name: &str| {
-        let attributes = Access::Resource {
-            verb: "update",
-            group,
-            resource,
-            subresource: "finalizers",
-            namespace,
-            name,
-            fields: "",
-            labels: "",
-        };
+        let attributes = access("update", [group, resource, "finalizers"], [namespace, name]);
         rbac.decide(request.user, &attributes)
     };
     if finalize("*", "*", "", "*").is_ok() {

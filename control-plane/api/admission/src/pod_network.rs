@@ -3,6 +3,7 @@
 use crate::is;
 use skep_object::{Object, Status};
 use skep_registry::hooks::{Operation, WriteRequest};
+use skep_views::{ConfigMap, View as _};
 use std::sync::Arc;
 
 /// Warns of a network policy that Skep does not enforce, and refuses to create a pool or a BGP peer that no node would use. `settings`
@@ -13,7 +14,7 @@ pub(crate) fn check(
     warnings: &mut Vec<String>,
 ) -> Result<(), Status> {
     let has = |name: &str, value: &str| {
-        Ok::<_, Status>(settings()?.is_some_and(|map| map.value()["data"][name] == value))
+        Ok::<_, Status>(settings()?.is_some_and(|map| ConfigMap::decode(&map).data.get(name) == Some(value)))
     };
     if is(request, "networking.k8s.io", "networkpolicies")
         || is(request, "policy.networking.k8s.io", "clusternetworkpolicies")

@@ -9,6 +9,7 @@ use skep_metrics::{Exposition, Numbers};
 use skep_object::{FieldError, Object, Status, version};
 use skep_registry::annotations::annotate;
 use skep_registry::hooks::{Operation, WriteRequest};
+use skep_views::{FromTree as _, Header, Text, View as _, views};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -32,6 +33,12 @@ const TEMPLATES: [(&str, &str, &str); 9] = [
 /// Subresources of pods that do not affect pod security.
 const HARMLESS: [&str; 8] =
     ["exec", "attach", "binding", "eviction", "log", "portforward", "proxy", "status"];
+
+views! {
+    struct Pod: View {
+        runtime_class: Text = "spec" / "runtimeClassName",
+    }
+}
 
 /// The path of the pod template in the written object; none if pod security does not apply.
 pub(crate) fn applies_to(request: &WriteRequest<'_>) -> Option<&'static str> {
@@ -235,13 +242,8 @@ pub(crate) fn check_namespace(
     if request.operation == Operation::Delete || !is(request, "", "namespaces") {
         return Ok(());
     }
-    let labels: Labels = new
-        .pointer("/metadata/labels")
-        .and_then(Value::as_object)
-        .into_iter()
-        .flatten()
-        .filter_map(|(key, value)| Some((key.as_str().into(), value.as_str()?.into())))
-        .collect();
+    let labels = Header::from_tree(new).metadata.labels;
+    let labels: Labels = labels.iter().map(|(key, value)| (key.into(), value.into())).collect();
     let (policy, errors) = policy_of(request.name, &labels, settings);
     let before = old.map(|old| policy_of(request.name, &old.meta().labels, settings));
     // Existing errors may stay.
@@ -269,7 +271,7 @@ pub(crate) fn check_namespace(
     }
     let (mut pods, classes) = (pods(), &exemptions.runtime_classes);
     if !classes.is_empty() {
-        pods.retain(|pod| !is_among(classes, text(&pod.value(), "/spec/runtimeClassName")));
+        pods.retain(|pod| !is_among(classes, &Pod::decode(pod).runtime_class));
     }
     warnings.extend(existing_pod_warnings(request.name, enforce, pods));
     Ok(())
@@ -291,7 +293,7 @@ fn existing_pod_warnings(namespace: &str, enforce: LevelVersion, pods: Vec<Arc<O
         if broken.is_empty() {
             continue;
         }
-        let name = text(&tree, "/metadata/name").to_owned();
+        let name = pod.meta().name.to_string();
         let (least, count) = found.entry(podsecurity::reasons(&broken)).or_insert((name.clone(), 0));
         *count += 1;
         if name < *least {

@@ -1,11 +1,11 @@
 //! Priority: sets a pod's priority from its PriorityClass, and protects the system's classes.
 
 use super::{forbidden, is, text};
-use serde::Deserialize;
 use serde_json::Value;
 use skep_kinds::small::SYSTEM_PRIORITIES;
 use skep_object::{Object, Status};
 use skep_registry::hooks::{Operation, WriteRequest};
+use skep_views::{FromTree as _, Text, View as _, views};
 use std::sync::Arc;
 
 /// API group of priority classes.
@@ -36,7 +36,7 @@ pub(crate) fn check_default(
     new: &Value,
     all: impl FnOnce() -> Vec<Arc<Object>>,
 ) -> Result<(), Status> {
-    if !is(request, GROUP, "priorityclasses") || new.get("globalDefault") != Some(&Value::Bool(true)) {
+    if !is(request, GROUP, "priorityclasses") || !Class::from_tree(new).global_default {
         return Ok(());
     }
     match default_class(&all()) {
@@ -73,22 +73,19 @@ pub(crate) fn default_class(all: &[Arc<Object>]) -> Option<Arc<Object>> {
     // Most classes lack the field, and need not be parsed.
     all.iter()
         .filter(|class| class.contains("\"globalDefault\""))
-        .filter_map(|class| Some((class, class.read::<Class>().ok()?)))
-        .filter(|(_, read)| read.global_default == Some(true))
-        .min_by_key(|(_, read)| read.value.unwrap_or(0))
+        .map(|class| (class, Class::decode(class)))
+        .filter(|(_, read)| read.global_default)
+        .min_by_key(|(_, read)| read.value)
         .map(|(class, _)| class.clone())
 }
 
-/// The part of a PriorityClass that is read for every pod.
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Class {
-    global_default: Option<bool>,
-    value: Option<i64>,
-}
-
-fn value(class: &Value) -> i64 {
-    class.get("value").and_then(Value::as_i64).unwrap_or(0)
+views! {
+    /// The part of a PriorityClass that is read for every pod.
+    struct Class: View {
+        global_default: bool = "globalDefault",
+        value: i64 = "value",
+        preemption_policy: Text = "preemptionPolicy",
+    }
 }
 
 /// Sets priority and preemption policy from `class`, which is the pod's or the default one.
@@ -102,10 +99,8 @@ pub(crate) fn admit(
         return Err(forbidden(request, format!("no PriorityClass with name {name} was found")));
     }
     let Some(spec) = pod.get_mut("spec").filter(|s| s.is_object()) else { return Ok(()) };
-    let tree = class.map(Object::value);
-    let priority = tree.as_ref().map_or(0, value);
-    let policy = tree.as_ref().map_or("", |t| text(t, "/preemptionPolicy"));
-    let policy = if policy.is_empty() { "PreemptLowerPriority" } else { policy };
+    let Class { value: priority, preemption_policy, .. } = class.map(Class::decode).unwrap_or_default();
+    let policy = if preemption_policy.is_empty() { "PreemptLowerPriority" } else { &preemption_policy };
     if let Some(given) = spec.get("priority").and_then(Value::as_i64).filter(|given| *given != priority) {
         let why = format!(
             "the integer value of priority ({given}) must not be provided in pod spec; priority admission controller computed \

@@ -1,13 +1,32 @@
 //! RuntimeClass: sets a pod's overhead, node selector and tolerations from its RuntimeClass.
 
-use super::{at, forbidden, is, list_mut, text};
+use super::{at, forbidden, is, list_mut};
 use serde_json::{Value, json};
+use skep_object::taint::Toleration;
 use skep_object::validation::resources::quantity;
 use skep_object::{Object, Status};
 use skep_registry::hooks::{Operation, WriteRequest};
+use skep_views::{FromTree as _, TextMap, View as _, views};
 
 /// API group of runtime classes.
 pub(crate) const GROUP: &str = "node.k8s.io";
+
+views! {
+    /// What is written to pods stays a tree.
+    struct RuntimeClass: View {
+        overhead: Option<Overhead> = "overhead",
+        scheduling: Scheduling = "scheduling",
+    }
+
+    struct Overhead {
+        fixed: Value = "podFixed",
+    }
+
+    struct Scheduling {
+        node_selector: TextMap = "nodeSelector",
+        tolerations: Box<[Value]> = "tolerations",
+    }
+}
 
 pub(crate) fn applies_to(request: &WriteRequest<'_>) -> bool {
     request.operation == Operation::Create && is(request, "", "pods")
@@ -36,10 +55,9 @@ pub(crate) fn admit(
             None => Ok(()),
         };
     };
-    let class = class.value();
+    let RuntimeClass { overhead, scheduling } = RuntimeClass::decode(class);
     let Some(spec) = pod.get_mut("spec").filter(|spec| spec.is_object()) else { return Ok(()) };
-    if let Some(overhead) = class.get("overhead").filter(|overhead| !overhead.is_null()) {
-        let fixed = overhead.get("podFixed").cloned().unwrap_or_default();
+    if let Some(Overhead { fixed }) = overhead {
         let given = &spec["overhead"];
         if given.as_object().is_some_and(|map| !map.is_empty()) && !same_amounts(given, &fixed) {
             let why = "pod rejected: Pod's Overhead doesn't match RuntimeClass's defined Overhead";
@@ -47,28 +65,24 @@ pub(crate) fn admit(
         }
         spec["overhead"] = fixed;
     }
-    for (key, expected) in
-        class.pointer("/scheduling/nodeSelector").and_then(Value::as_object).into_iter().flatten()
-    {
+    for (key, expected) in scheduling.node_selector.iter() {
         if !spec["nodeSelector"].is_object() {
             spec["nodeSelector"] = json!({});
         }
         let given = &spec["nodeSelector"][key];
         if !given.is_null() && given != expected {
-            let (expected, given) =
-                (expected.as_str().unwrap_or_default(), given.as_str().unwrap_or_default());
+            let given = given.as_str().unwrap_or_default();
             let why = format!(
                 "conflict: runtimeClass.scheduling.nodeSelector[{key}] = {expected}; pod.spec.nodeSelector[{key}] = {given}"
             );
             return Err(forbidden(request, why));
         }
-        spec["nodeSelector"][key] = expected.clone();
+        spec["nodeSelector"][key] = expected.into();
     }
-    let more = super::list(&class, "/scheduling/tolerations");
-    if !more.is_empty()
+    if !scheduling.tolerations.is_empty()
         && let Some(tolerations) = list_mut(spec, "tolerations")
     {
-        tolerations.extend(more.iter().cloned());
+        tolerations.extend(scheduling.tolerations);
         *tolerations = merged(tolerations);
     }
     Ok(())
@@ -77,11 +91,8 @@ pub(crate) fn admit(
 /// Rejects an overhead that differs from the class.
 pub(crate) fn check(request: &WriteRequest<'_>, pod: &Value, class: Option<&Object>) -> Result<(), Status> {
     let given = pod.pointer("/spec/overhead").unwrap_or(&Value::Null);
-    let class = class.map(Object::value);
-    let overhead =
-        class.as_ref().and_then(|class| class.get("overhead")).filter(|overhead| !overhead.is_null());
-    let why = match overhead {
-        Some(overhead) if !same_amounts(given, overhead.get("podFixed").unwrap_or(&Value::Null)) => {
+    let why = match class.and_then(|class| RuntimeClass::decode(class).overhead) {
+        Some(overhead) if !same_amounts(given, &overhead.fixed) => {
             "pod rejected: Pod's Overhead doesn't match RuntimeClass's defined Overhead"
         }
         None if !given.is_null() => {
@@ -101,38 +112,37 @@ fn merged(all: &[Value]) -> Vec<Value> {
     if all.len() > MERGED_MAX {
         return all.to_vec();
     }
-    let mut kept: Vec<Value> = Vec::new();
-    for (i, one) in all.iter().enumerate() {
-        let earlier = kept.iter().any(|other| covers(other, one));
-        let later = all[i + 1..].iter().any(|other| other != one && covers(other, one));
+    let decoded: Vec<Toleration> = all.iter().map(Toleration::from_tree).collect();
+    let mut kept: Vec<usize> = Vec::new();
+    for (i, one) in decoded.iter().enumerate() {
+        let earlier = kept.iter().any(|other| covers(&decoded[*other], one));
+        let later = decoded[i + 1..].iter().any(|other| other != one && covers(other, one));
         if !earlier && !later {
-            kept.push(one.clone());
+            kept.push(i);
         }
     }
-    kept
+    kept.into_iter().map(|i| all[i].clone()).collect()
 }
 
 /// Whether `wide` tolerates everything that `one` does.
-fn covers(wide: &Value, one: &Value) -> bool {
+fn covers(wide: &Toleration, one: &Toleration) -> bool {
     if wide == one {
         return true;
     }
-    let (operator, effect) = (text(wide, "/operator"), text(wide, "/effect"));
-    if text(wide, "/key") != text(one, "/key") && !(text(wide, "/key").is_empty() && operator == "Exists") {
+    if wide.key != one.key && !(wide.key.is_empty() && wide.operator == "Exists") {
         return false;
     }
-    if !effect.is_empty() && effect != text(one, "/effect") {
+    if !wide.effect.is_empty() && wide.effect != one.effect {
         return false;
     }
-    let seconds = |toleration: &Value| toleration.get("tolerationSeconds").and_then(Value::as_i64);
-    if effect == "NoExecute"
-        && let Some(most) = seconds(wide)
-        && seconds(one).is_none_or(|given| given > most)
+    if wide.effect == "NoExecute"
+        && let Some(most) = wide.toleration_seconds
+        && one.toleration_seconds.is_none_or(|given| given > most)
     {
         return false;
     }
-    match operator {
-        "Equal" | "" => text(one, "/operator") == "Equal" && text(wide, "/value") == text(one, "/value"),
+    match &*wide.operator {
+        "Equal" | "" => one.operator == "Equal" && wide.value == one.value,
         other => other == "Exists",
     }
 }

@@ -2,11 +2,11 @@
 //! Secrets that their pods use.
 
 use super::{forbidden, is, list, list_mut, text};
-use serde::Deserialize;
 use serde_json::{Value, json};
 use skep_object::pod::refs;
 use skep_object::{Object, Status};
 use skep_registry::hooks::{Operation, WriteRequest};
+use skep_views::{FromTree as _, Present, Text, View as _, views};
 
 /// The default account.
 pub(crate) const DEFAULT: &str = "default";
@@ -17,33 +17,59 @@ const VOLUME: &str = "kube-api-access-";
 /// Requested lifetime of the projected token, in seconds.
 const TOKEN_SECONDS: i64 = 3607;
 
-/// The part of a ServiceAccount that affects its pods.
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Account {
-    #[serde(default)]
-    metadata: Metadata,
-    automount_service_account_token: Option<bool>,
-    image_pull_secrets: Option<Vec<Secret>>,
-    secrets: Option<Vec<Secret>>,
-}
+views! {
+    /// The part of a ServiceAccount that affects its pods.
+    struct Account: View {
+        /// Whether pods may only use the Secrets that the account lists.
+        enforces: Text = "metadata" / "annotations" / "kubernetes.io/enforce-mountable-secrets",
+        automount_service_account_token: Option<bool> = "automountServiceAccountToken",
+        image_pull_secrets: Box<[Secret]> = "imagePullSecrets",
+        secrets: Box<[Secret]> = "secrets",
+    }
 
-#[derive(Default, Deserialize)]
-struct Metadata {
-    annotations: Option<Annotations>,
-}
+    struct Secret {
+        name: Text = "name",
+    }
 
-#[derive(Deserialize)]
-struct Annotations {
-    /// Whether pods may only use the Secrets that the account lists.
-    #[serde(rename = "kubernetes.io/enforce-mountable-secrets")]
-    limits_secrets: Option<String>,
-}
+    /// Where a pod refers to Secrets and tokens. It is decoded only for mirror pods, and for accounts that limit Secrets.
+    struct Pod {
+        spec: PodSpec = "spec",
+    }
 
-#[derive(Deserialize)]
-struct Secret {
-    #[serde(default)]
-    name: String,
+    struct PodSpec {
+        volumes: Box<[Volume]> = "volumes",
+        image_pull_secrets: Box<[Secret]> = "imagePullSecrets",
+        containers: Box<[Container]> = "containers",
+        init_containers: Box<[Container]> = "initContainers",
+        ephemeral_containers: Box<[Container]> = "ephemeralContainers",
+    }
+
+    struct Volume {
+        secret: Option<SecretVolume> = "secret",
+        sources: Box<[Projection]> = "projected" / "sources",
+    }
+
+    struct SecretVolume {
+        name: Text = "secretName",
+    }
+
+    struct Projection {
+        token: Option<Present> = "serviceAccountToken",
+    }
+
+    struct Container {
+        name: Text = "name",
+        env: Box<[Variable]> = "env",
+        env_from: Box<[Variables]> = "envFrom",
+    }
+
+    struct Variable {
+        secret: Text = "valueFrom" / "secretKeyRef" / "name",
+    }
+
+    struct Variables {
+        secret: Text = "secretRef" / "name",
+    }
 }
 
 /// Whether a write creates a pod or adds containers to it.
@@ -84,7 +110,7 @@ pub(crate) fn admit(
     if flag.or(account.automount_service_account_token).unwrap_or(true) {
         mount(spec, random);
     }
-    let secrets = account.image_pull_secrets.as_deref().unwrap_or_default();
+    let secrets = &account.image_pull_secrets;
     if list(spec, "/imagePullSecrets").is_empty() && !secrets.is_empty() {
         spec["imagePullSecrets"] = secrets.iter().map(|secret| json!({"name": secret.name})).collect();
     }
@@ -106,8 +132,10 @@ pub(crate) fn check(request: &WriteRequest<'_>, pod: &Value, account: Option<&Ob
     let account = read(request, name, account)?;
     let reference = if is_new {
         account.unlisted_secret(pod)
+    } else if account.limits_secrets() {
+        account.unlisted_variable(&Pod::from_tree(pod).spec.ephemeral_containers, "ephemeral container")
     } else {
-        account.unlisted_variable(pod, "/spec/ephemeralContainers", "ephemeral container")
+        None
     };
     refuse(request, name, reference)
 }
@@ -120,8 +148,7 @@ fn read(request: &WriteRequest<'_>, name: &str, account: Option<&Object>) -> Res
         );
         forbidden(request, why)
     };
-    // Validated when it was stored.
-    Ok(account.ok_or_else(missing)?.read::<Account>().unwrap_or_default())
+    account.map(Account::decode).ok_or_else(missing)
 }
 
 /// Rejects a pod that refers to a Secret which its account does not list.
@@ -134,8 +161,7 @@ fn refuse(request: &WriteRequest<'_>, account: &str, reference: Option<String>) 
 impl Account {
     /// Whether pods may only use the Secrets that the account lists. Go parses these values as true.
     fn limits_secrets(&self) -> bool {
-        let annotation = self.metadata.annotations.as_ref().and_then(|all| all.limits_secrets.as_deref());
-        matches!(annotation, Some("1" | "t" | "T" | "true" | "TRUE" | "True"))
+        matches!(&*self.enforces, "1" | "t" | "T" | "true" | "TRUE" | "True")
     }
 
     /// A reference to a Secret that the pod may not use. As upstream, only volumes of the type `secret`, variables and credentials
@@ -144,13 +170,14 @@ impl Account {
         if !self.limits_secrets() {
             return None;
         }
-        let mut volumes = list(pod, "/spec/volumes").iter().map(|volume| text(volume, "/secret/secretName"));
+        let spec = Pod::from_tree(pod).spec;
+        let mut volumes = spec.volumes.iter().filter_map(|volume| Some(&volume.secret.as_ref()?.name));
         let volume = volumes.find(|name| !name.is_empty() && !is_listed(&self.secrets, name));
-        let mut pulls = list(pod, "/spec/imagePullSecrets").iter().map(|secret| text(secret, "/name"));
+        let mut pulls = spec.image_pull_secrets.iter().map(|secret| &secret.name);
         volume
             .map(|name| format!("volume with secret.secretName={name:?}"))
-            .or_else(|| self.unlisted_variable(pod, "/spec/initContainers", "init container"))
-            .or_else(|| self.unlisted_variable(pod, "/spec/containers", "container"))
+            .or_else(|| self.unlisted_variable(&spec.init_containers, "init container"))
+            .or_else(|| self.unlisted_variable(&spec.containers, "container"))
             .or_else(|| {
                 let name = pulls.find(|name| !is_listed(&self.image_pull_secrets, name))?;
                 Some(format!("imagePullSecret {name:?}"))
@@ -158,34 +185,31 @@ impl Account {
     }
 
     /// The same for the variables of the containers in a list.
-    fn unlisted_variable(&self, pod: &Value, containers: &str, kind: &str) -> Option<String> {
-        if !self.limits_secrets() {
-            return None;
-        }
-        list(pod, containers).iter().find_map(|container| {
-            let single = list(container, "/env").iter().map(|one| text(one, "/valueFrom/secretKeyRef/name"));
-            let all = list(container, "/envFrom").iter().map(|one| text(one, "/secretRef/name"));
+    fn unlisted_variable(&self, containers: &[Container], kind: &str) -> Option<String> {
+        containers.iter().find_map(|container| {
+            let single = container.env.iter().map(|one| &one.secret);
+            let all = container.env_from.iter().map(|one| &one.secret);
             let mut names = single.chain(all).filter(|name| !name.is_empty());
             let name = names.find(|name| !is_listed(&self.secrets, name))?;
-            Some(format!("{kind} {} with variables of Secret {name:?}", text(container, "/name")))
+            Some(format!("{kind} {} with variables of Secret {name:?}", container.name))
         })
     }
 }
 
-fn is_listed(secrets: &Option<Vec<Secret>>, name: &str) -> bool {
-    secrets.iter().flatten().any(|secret| secret.name == name)
+fn is_listed(secrets: &[Secret], name: &str) -> bool {
+    secrets.iter().any(|secret| secret.name == name)
 }
 
 fn check_mirror(request: &WriteRequest<'_>, pod: &Value) -> Result<(), Status> {
     if !text(pod, "/spec/serviceAccountName").is_empty() {
         return Err(forbidden(request, "a mirror pod may not reference service accounts"));
     }
-    let volumes = list(pod, "/spec/volumes");
-    if refs::secrets(pod).next().is_some() || volumes.iter().any(|volume| volume.get("secret").is_some()) {
+    let volumes = Pod::from_tree(pod).spec.volumes;
+    if refs::secrets(pod).next().is_some() || volumes.iter().any(|volume| volume.secret.is_some()) {
         return Err(forbidden(request, "a mirror pod may not reference secrets"));
     }
-    let mut sources = volumes.iter().flat_map(|volume| list(volume, "/projected/sources"));
-    if sources.any(|source| source.get("serviceAccountToken").is_some()) {
+    let mut sources = volumes.iter().flat_map(|volume| volume.sources.iter());
+    if sources.any(|source| source.token.is_some()) {
         return Err(forbidden(request, "a mirror pod may not use ServiceAccountToken volume projections"));
     }
     Ok(())

@@ -1,16 +1,22 @@
 //! DefaultStorageClass, StorageObjectInUseProtection and PersistentVolumeClaimResize.
 
-use super::{forbidden, is, text};
-use serde_json::{Value, json};
+use super::{forbidden, is, list_mut};
+use serde_json::Value;
 use skep_object::classes::newest_marked;
-use skep_object::validation::resources::quantity;
 use skep_object::volume::{DEFAULT_STORAGE_CLASS, class_of, names_class};
 use skep_object::{Object, Quantity, Status, well_known};
 use skep_registry::hooks::{Operation, WriteRequest};
+use skep_views::{FromTree as _, PersistentVolumeClaim, View as _, VolumePhase, views};
 use std::sync::Arc;
 
 /// API group of storage classes.
 pub(crate) const GROUP: &str = "storage.k8s.io";
+
+views! {
+    struct StorageClass: View {
+        allows_expansion: bool = "allowVolumeExpansion",
+    }
+}
 
 /// Whether the write creates a claim without a class; the empty class counts as one.
 pub(crate) fn needs_default_class(request: &WriteRequest<'_>, claim: &Value) -> bool {
@@ -34,18 +40,14 @@ pub(crate) fn protect(request: &WriteRequest<'_>, object: &mut Value) {
     ];
     let row = FINALIZERS.iter().find(|(group, resource, _)| is(request, group, resource));
     let Some((_, _, finalizer)) = row.filter(|_| request.operation == Operation::Create) else { return };
-    let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) else { return };
-    let list = metadata.entry("finalizers").or_insert(Value::Null);
-    if list.is_null() {
-        *list = json!([]);
-    }
-    if let Some(list) = list.as_array_mut().filter(|list| !list.iter().any(|f| f == finalizer)) {
+    let Some(metadata) = object.get_mut("metadata") else { return };
+    if let Some(list) = list_mut(metadata, "finalizers").filter(|list| !list.iter().any(|f| f == finalizer)) {
         list.push((*finalizer).into());
     }
 }
 
 fn size(claim: &Value) -> Quantity {
-    quantity(claim.pointer("/spec/resources/requests/storage")).unwrap_or(Quantity::ZERO)
+    PersistentVolumeClaim::from_tree(claim).spec.requested.unwrap_or(Quantity::ZERO)
 }
 
 /// The class of a claim whose requested size grows; empty if it has none or the class changed.
@@ -65,9 +67,8 @@ pub(crate) fn check_expansion(
     old: Option<&Object>,
     class: Option<&Object>,
 ) -> Result<(), Status> {
-    let bound = old.is_some_and(|old| text(&old.value(), "/status/phase") == "Bound");
-    let allowed =
-        class.is_some_and(|class| class.value().get("allowVolumeExpansion") == Some(&Value::Bool(true)));
+    let bound = old.is_some_and(|old| PersistentVolumeClaim::decode(old).status.phase == VolumePhase::Bound);
+    let allowed = class.is_some_and(|class| StorageClass::decode(class).allows_expansion);
     let why = match (bound, allowed) {
         (false, _) => "Only bound persistent volume claims can be expanded",
         (true, false) => {

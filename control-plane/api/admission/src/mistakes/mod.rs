@@ -15,6 +15,7 @@ use skep_object::{GroupResource, Object, Status};
 use skep_registry::cache::Caches;
 use skep_registry::hooks::{Operation, Origin, WriteRequest};
 use skep_registry::request::param;
+use skep_views::{ConfigMap, Service, View as _};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The mistakes that a refusal or the status names, and the objects that the status names for each.
@@ -22,16 +23,15 @@ const NAMED: (usize, usize) = (10, 3);
 
 /// Whether Skep does the work of a program in this cluster.
 pub(crate) fn replaces(caches: &Caches, program: Program) -> bool {
-    let find = |resource: &'static str, name| {
-        caches.peek(&GroupResource::new("", resource), "kube-system", name).map(|object| object.value())
-    };
+    let find =
+        |resource: &'static str, name| caches.peek(&GroupResource::new("", resource), "kube-system", name);
     let Some(settings) = find("configmaps", "skep-config") else { return false };
+    let settings = ConfigMap::decode(&settings).data;
     match program {
-        Program::PodNetwork => settings["data"]["pod-network"] != "external",
+        Program::PodNetwork => settings.get("pod-network") != Some("external"),
         Program::Dns => {
-            let selects_pods =
-                |service: Value| service["spec"]["selector"].as_object().is_some_and(|all| !all.is_empty());
-            settings["data"]["cluster-dns"] != "" && !find("services", "kube-dns").is_some_and(selects_pods)
+            let selector = || Service::decode(&*find("services", "kube-dns")?).spec.selector;
+            settings.get("cluster-dns") != Some("") && selector().is_none_or(|labels| labels.is_empty())
         }
     }
 }

@@ -1,16 +1,32 @@
 //! Who may refer to parameters. The messages of a policy can show its parameters to everyone whose requests it sees, so the authors
 //! of policies and bindings must be able to read them.
 
-use crate::text;
+use super::configuration::{ParamKind, ParamSpec};
+use crate::access;
 use crate::webhooks::configuration::GROUP;
 use serde_json::Value;
 use skep_api::ResourceTable;
 use skep_auth::authz::Rbac;
-use skep_auth::authz::rbac::Access;
-use skep_object::{FieldError, GroupVersion, GroupVersionKind, Object, Status};
+use skep_object::{FieldError, Object, Status};
 use skep_registry::hooks::WriteRequest;
 use skep_registry::request::UserInfo;
+use skep_views::{FromTree as _, Text, View as _, views};
 use std::sync::Arc;
+
+views! {
+    /// A policy or a binding.
+    struct Referrer: View {
+        spec: References = "spec",
+    }
+
+    struct References {
+        /// Only for policies.
+        kind: Option<ParamKind> = "paramKind",
+        /// Only for bindings, like the name of the policy.
+        params: Option<ParamSpec> = "paramRef",
+        policy: Text = "policyName",
+    }
+}
 
 /// Finds a policy by its resource and name.
 type FindPolicy<'a> = dyn Fn(&str, &str) -> Result<Option<Arc<Object>>, Status> + 'a;
@@ -34,18 +50,17 @@ pub(crate) fn check(
         "validatingadmissionpolicybindings" => ("paramRef", "validatingadmissionpolicies"),
         _ => return Ok(()),
     };
-    let Some(reference) = part(new, field) else { return Ok(()) };
-    let policy_name = text(new, "/spec/policyName");
-    let is_unchanged =
-        |old: &Value| part(old, field) == Some(reference) && text(old, "/spec/policyName") == policy_name;
-    if old.is_some_and(|old| is_unchanged(&old.value())) {
+    let new = Referrer::from_tree(new).spec;
+    if old.is_some_and(|old| Referrer::decode(old).spec == new) {
         return Ok(());
     }
-    let decided = if policies.is_empty() {
-        check_kind(reference, request.user, table, rbac)
-    } else {
-        let policy = find(policies, policy_name)?.map(|policy| policy.value());
-        check_reference(reference, (policy_name, policy.as_ref()), request.user, table, rbac)
+    let decided = match (&new.kind, &new.params) {
+        (Some(kind), _) if policies.is_empty() => check_kind(kind, request.user, table, rbac),
+        (_, Some(params)) if !policies.is_empty() => {
+            let policy = find(policies, &new.policy)?.map(|policy| Referrer::decode(&policy).spec);
+            check_reference(params, (&new.policy, policy.as_ref()), request.user, table, rbac)
+        }
+        _ => return Ok(()),
     };
     decided.map_err(|why| {
         let error = FieldError::forbidden(format!("spec.{field}").as_str(), why);
@@ -53,27 +68,21 @@ pub(crate) fn check(
     })
 }
 
-/// A field of `spec`, unless it is null.
-fn part<'a>(tree: &'a Value, field: &str) -> Option<&'a Value> {
-    tree.get("spec")?.get(field).filter(|part| !part.is_null())
-}
-
 /// Group and resource of a `paramKind`; the resource is none if the kind is not served.
-fn resource_of(kind: &Value, table: &ResourceTable) -> (String, Option<String>) {
-    let GroupVersion { group, version } = GroupVersion::parse(text(kind, "/apiVersion"));
-    let gvk = GroupVersionKind::new(group, version, text(kind, "/kind").to_owned());
+fn resource_of(kind: &ParamKind, table: &ResourceTable) -> (String, Option<String>) {
+    let gvk = kind.gvk();
     let resource = table.by_kind(&gvk).map(|row| row.plural.to_string());
     (gvk.group.to_string(), resource)
 }
 
 /// The author of a policy must be able to read all objects of the kind.
-fn check_kind(kind: &Value, user: &UserInfo, table: &ResourceTable, rbac: &Rbac) -> Result<(), String> {
+fn check_kind(kind: &ParamKind, user: &UserInfo, table: &ResourceTable, rbac: &Rbac) -> Result<(), String> {
     let (group, resource) = resource_of(kind, table);
     let resource = resource.as_deref().unwrap_or("*");
-    if reads(rbac, user, "get", (group.as_str(), resource), ("*", "*")) {
+    if rbac.decide(user, &access("get", [&group, resource, ""], ["*", "*"])).is_ok() {
         return Ok(());
     }
-    let (kind, version) = (text(kind, "/kind"), text(kind, "/apiVersion"));
+    let (kind, version) = (&kind.kind, &kind.api_version);
     let user = printed(user);
     Err(format!(
         "user {user} must have \"get\" permission on all objects of the referenced paramKind (kind={kind}, apiVersion={version})"
@@ -83,28 +92,28 @@ fn check_kind(kind: &Value, user: &UserInfo, table: &ResourceTable, rbac: &Rbac)
 /// The author of a binding must be able to read the objects that it refers to. As long as their resource is unknown, that must be
 /// possible for all resources.
 fn check_reference(
-    reference: &Value,
-    (policy_name, policy): (&str, Option<&Value>),
+    reference: &ParamSpec,
+    (policy_name, policy): (&str, Option<&References>),
     user: &UserInfo,
     table: &ResourceTable,
     rbac: &Rbac,
 ) -> Result<(), String> {
-    let (name, namespace) = (text(reference, "/name"), text(reference, "/namespace"));
+    let (name, namespace) = (&*reference.name, &*reference.namespace);
     let verb = if name.is_empty() { "list" } else { "get" };
-    let kind = policy.and_then(|policy| part(policy, "paramKind"));
+    let kind = policy.and_then(|policy| policy.kind.as_ref());
     let (group, resource) = match kind {
         Some(kind) => resource_of(kind, table),
         None => ("*".to_owned(), None),
     };
-    let readable = (group.as_str(), resource.as_deref().unwrap_or("*"));
-    if reads(rbac, user, verb, readable, (namespace, name)) {
+    let readable = [&*group, resource.as_deref().unwrap_or("*"), ""];
+    if rbac.decide(user, &access(verb, readable, [namespace, name])).is_ok() {
         return Ok(());
     }
     let user = printed(user);
     let unknown = match (policy, kind) {
         (None, _) => format!("get policy {policy_name}"),
         (Some(_), Some(kind)) if resource.is_none() => {
-            format!("resolve paramKind &{{{} {}}}", text(kind, "/apiVersion"), text(kind, "/kind"))
+            format!("resolve paramKind &{{{} {}}}", kind.api_version, kind.kind)
         }
         _ => {
             let why = format!("does not have {verb:?} permission on the object referenced by paramRef");
@@ -115,18 +124,6 @@ fn check_reference(
         "unable to {unknown} to determine minimum required permissions and user {user} does not have {verb:?} permission for all \
          groups, versions and resources"
     ))
-}
-
-fn reads(
-    rbac: &Rbac,
-    user: &UserInfo,
-    verb: &str,
-    (group, resource): (&str, &str),
-    (namespace, name): (&str, &str),
-) -> bool {
-    let access =
-        Access::Resource { verb, group, resource, subresource: "", namespace, name, fields: "", labels: "" };
-    rbac.decide(user, &access).is_ok()
 }
 
 /// A user as upstream's messages show it: name, id, groups and extra fields.

@@ -1,16 +1,84 @@
 //! The configured policies and bindings. A policy is read and compiled once for each of its versions.
 
 use crate::compilation::{Compilation, Compiled};
-use crate::webhooks::configuration::{Constraints, GROUP, Step};
-use crate::{list, text};
+use crate::webhooks::configuration::{Constraints, Expression, GROUP, Matching, Step};
 use serde_json::Value;
 use skep_api::custom::rules::Compiler;
 use skep_api::expressions::ResultType;
 use skep_api::expressions::policies::{PolicyExpression, PolicyProgram};
 use skep_object::{GroupVersion, GroupVersionKind, LabelSelector, Object, Reason};
 use skep_registry::cache::Index;
+use skep_views::{Text, View as _, views};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+
+views! {
+    struct PolicyObject: View {
+        spec: PolicySpec = "spec",
+    }
+
+    struct PolicySpec {
+        matching: Matching = "matchConstraints",
+        param_kind: Option<ParamKind> = "paramKind",
+        failure_policy: Text = "failurePolicy",
+        reinvocation_policy: Text = "reinvocationPolicy",
+        variables: Box<[Expression]> = "variables",
+        conditions: Box<[Expression]> = "matchConditions",
+        validations: Box<[ValidationSpec]> = "validations",
+        annotations: Box<[AuditAnnotation]> = "auditAnnotations",
+        mutations: Box<[Mutation]> = "mutations",
+    }
+
+    struct ValidationSpec {
+        expression: String = "expression",
+        message: String = "message",
+        message_expression: String = "messageExpression",
+        reason: Text = "reason",
+    }
+
+    struct AuditAnnotation {
+        key: String = "key",
+        expression: String = "valueExpression",
+    }
+
+    struct Mutation {
+        patch_type: Text = "patchType",
+        json_patch: String = "jsonPatch" / "expression",
+        apply_configuration: String = "applyConfiguration" / "expression",
+    }
+
+    /// The kind of a policy's parameters.
+    pub(super) struct ParamKind {
+        api_version: Text = "apiVersion",
+        kind: String = "kind",
+    }
+
+    struct BindingObject: View {
+        spec: BindingSpec = "spec",
+    }
+
+    struct BindingSpec {
+        policy: String = "policyName",
+        matching: Option<Matching> = "matchResources",
+        params: Option<ParamSpec> = "paramRef",
+        actions: Box<[Text]> = "validationActions",
+    }
+
+    /// The fields that become a [`ParamRef`].
+    pub(super) struct ParamSpec {
+        name: String = "name",
+        namespace: String = "namespace",
+        selector: Value = "selector",
+        if_missing: Text = "parameterNotFoundAction",
+    }
+}
+
+impl ParamKind {
+    pub(super) fn gvk(&self) -> GroupVersionKind {
+        let GroupVersion { group, version } = GroupVersion::parse(&self.api_version);
+        GroupVersionKind::new(group, version, self.kind.clone())
+    }
+}
 
 /// An entry of `validations`.
 pub(super) struct Validation {
@@ -52,41 +120,32 @@ pub(super) struct Policy {
     /// The keys of its audit annotations.
     pub(super) annotations: Vec<String>,
     /// `spec`, from which the expressions are compiled.
-    spec: Value,
+    spec: PolicySpec,
     programs: Compilation<Programs>,
-}
-
-/// The texts in a field of all entries of a list.
-fn texts_of(spec: &Value, path: &str, field: &str) -> Vec<String> {
-    list(spec, path).iter().map(|entry| text(entry, field).to_owned()).collect()
 }
 
 impl Policy {
     /// Reads a policy, which was validated when it was stored.
     fn read(object: &Object) -> Self {
-        let spec = object.value().get_mut("spec").map(Value::take).unwrap_or_default();
-        let validation = |entry: &Value| Validation {
-            expression: text(entry, "/expression").to_owned(),
-            message: text(entry, "/message").to_owned(),
-            reason: match Reason::parse(text(entry, "/reason")) {
+        let mut spec = PolicyObject::decode(object).spec;
+        let validation = |entry: &ValidationSpec| Validation {
+            expression: entry.expression.clone(),
+            message: entry.message.clone(),
+            reason: match Reason::parse(&entry.reason) {
                 Reason::Unknown => Reason::Invalid,
                 reason => reason,
             },
         };
-        let param_kind = spec.get("paramKind").filter(|kind| !kind.is_null()).map(|kind| {
-            let GroupVersion { group, version } = GroupVersion::parse(text(kind, "/apiVersion"));
-            GroupVersionKind::new(group, version, text(kind, "/kind").to_owned())
-        });
         Policy {
             name: object.meta().name.clone(),
             uid: object.meta().uid.clone(),
             generation: object.meta().generation,
-            constraints: Constraints::of_policy(spec.get("matchConstraints").unwrap_or(&Value::Null)),
-            param_kind,
-            ignores_failure: text(&spec, "/failurePolicy") == "Ignore",
-            reinvoke_if_needed: text(&spec, "/reinvocationPolicy") == "IfNeeded",
-            validations: list(&spec, "/validations").iter().map(validation).collect(),
-            annotations: texts_of(&spec, "/auditAnnotations", "/key"),
+            constraints: Constraints::of_policy(std::mem::take(&mut spec.matching)),
+            param_kind: spec.param_kind.as_ref().map(ParamKind::gvk),
+            ignores_failure: spec.failure_policy == "Ignore",
+            reinvoke_if_needed: spec.reinvocation_policy == "IfNeeded",
+            validations: spec.validations.iter().map(validation).collect(),
+            annotations: spec.annotations.iter().map(|annotation| annotation.key.clone()).collect(),
             spec,
             programs: Compilation::default(),
         }
@@ -106,31 +165,35 @@ impl Policy {
 
     fn compile(&self, compiler: &dyn Compiler) -> Result<Programs, String> {
         let spec = &self.spec;
-        let names = texts_of(spec, "/variables", "/name");
-        let variables: Vec<(String, String)> =
-            names.into_iter().zip(texts_of(spec, "/variables", "/expression")).collect();
+        let variables: Vec<_> =
+            spec.variables.iter().map(|one| (one.name.clone(), one.text.clone())).collect();
         let variables = compiler.compile_variables(self.param_kind.is_some(), &variables)?;
-        let compile = |texts: Vec<String>, result_type: ResultType| {
+        let compile = |texts: Vec<&String>, result_type: ResultType| {
             // Messages cannot depend on permissions.
             let authorizer = result_type != ResultType::Text;
-            let expression = |text| PolicyExpression { text, result_type, authorizer };
+            let expression = |text: &String| PolicyExpression { text: text.clone(), result_type, authorizer };
             variables.compile(&texts.into_iter().map(expression).collect::<Vec<_>>())
         };
-        let mutation = |entry: &Value| {
-            let (path, result_type) = match text(entry, "/patchType") {
-                "JSONPatch" => ("/jsonPatch/expression", ResultType::JsonPatch),
-                _ => ("/applyConfiguration/expression", ResultType::ApplyConfiguration),
+        let mutation = |entry: &Mutation| {
+            let (text, result_type) = match &*entry.patch_type {
+                "JSONPatch" => (&entry.json_patch, ResultType::JsonPatch),
+                _ => (&entry.apply_configuration, ResultType::ApplyConfiguration),
             };
-            (result_type, compile(vec![text(entry, path).to_owned()], result_type))
+            (result_type, compile(vec![text], result_type))
         };
-        let expressions =
-            |path: &str, field: &str, result_type| compile(texts_of(spec, path, field), result_type);
+        let PolicySpec { conditions, validations, annotations, mutations, .. } = spec;
         Ok(Programs {
-            conditions: expressions("/matchConditions", "/expression", ResultType::Bool),
-            validations: expressions("/validations", "/expression", ResultType::Bool),
-            messages: expressions("/validations", "/messageExpression", ResultType::Text),
-            annotations: expressions("/auditAnnotations", "/valueExpression", ResultType::TextOrNull),
-            mutations: list(spec, "/mutations").iter().map(mutation).collect(),
+            conditions: compile(conditions.iter().map(|one| &one.text).collect(), ResultType::Bool),
+            validations: compile(validations.iter().map(|one| &one.expression).collect(), ResultType::Bool),
+            messages: compile(
+                validations.iter().map(|one| &one.message_expression).collect(),
+                ResultType::Text,
+            ),
+            annotations: compile(
+                annotations.iter().map(|one| &one.expression).collect(),
+                ResultType::TextOrNull,
+            ),
+            mutations: mutations.iter().map(mutation).collect(),
         })
     }
 }
@@ -184,23 +247,21 @@ pub(super) struct Binding {
 
 impl Binding {
     fn read(object: &Object) -> Self {
-        let tree = object.value();
-        let spec = tree.get("spec").unwrap_or(&Value::Null);
-        let part = |name: &str| spec.get(name).filter(|part| !part.is_null());
-        let action = |name: &Value| {
+        let spec = BindingObject::decode(object).spec;
+        let action = |name: &Text| {
             [Action::Deny, Action::Warn, Action::Audit].into_iter().find(|one| name == one.as_str())
         };
         Binding {
             name: object.meta().name.clone(),
-            policy: text(spec, "/policyName").to_owned(),
-            constraints: part("matchResources").map(Constraints::of_policy),
-            params: part("paramRef").map(|params| ParamRef {
-                name: text(params, "/name").to_owned(),
-                namespace: text(params, "/namespace").to_owned(),
-                selector: LabelSelector::from_structure(params.get("selector")),
-                is_required: text(params, "/parameterNotFoundAction") == "Deny",
+            policy: spec.policy,
+            constraints: spec.matching.map(Constraints::of_policy),
+            params: spec.params.map(|params| ParamRef {
+                name: params.name,
+                namespace: params.namespace,
+                selector: LabelSelector::from_structure(Some(&params.selector)),
+                is_required: params.if_missing == "Deny",
             }),
-            actions: list(spec, "/validationActions").iter().filter_map(action).collect(),
+            actions: spec.actions.iter().filter_map(action).collect(),
         }
     }
 }

@@ -1,13 +1,13 @@
 //! The configured webhooks. A configuration is read once for each of its changes.
 
 use crate::compilation::{Compilation, Compiled};
-use crate::{list, text};
 use serde_json::Value;
 use skep_api::custom::rules::Compiler;
 use skep_api::expressions::conditions::RequestCondition;
 use skep_dial::webhook::Target;
 use skep_object::{LabelSelector, Object};
 use skep_registry::cache::Index;
+use skep_views::{FromTree as _, Text, View as _, views};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,30 +26,63 @@ pub(crate) enum Step {
     Validating,
 }
 
-/// A rule: the requests that a webhook or policy wants to see.
-#[derive(Debug, Default)]
-pub(crate) struct Rule {
-    /// `CREATE`, …; `*` means all.
-    pub(crate) operations: Vec<String>,
-    /// API groups; `*` means all.
-    pub(crate) groups: Vec<String>,
-    /// API versions; `*` means all.
-    pub(crate) versions: Vec<String>,
-    /// `RESOURCE` or `RESOURCE/SUBRESOURCE`; each part may be `*`.
-    pub(crate) resources: Vec<String>,
-    /// `Cluster`, `Namespaced`, or `*` for both.
-    pub(crate) scope: String,
-    /// Names of objects; empty means all.
-    pub(crate) names: Vec<String>,
+views! {
+    /// A rule: the requests that a webhook or policy wants to see.
+    pub(crate) struct Rule {
+        /// `CREATE`, …; `*` means all.
+        operations: Box<[String]> = "operations",
+        /// `*` means all.
+        groups: Box<[String]> = "apiGroups",
+        /// `*` means all.
+        versions: Box<[String]> = "apiVersions",
+        /// `RESOURCE` or `RESOURCE/SUBRESOURCE`; each part may be `*`.
+        resources: Box<[String]> = "resources",
+        /// `Cluster`, `Namespaced`, or `*` for both.
+        scope: String = "scope",
+        /// Empty means all.
+        names: Box<[String]> = "resourceNames",
+    }
+
+    /// The fields that become [`Constraints`].
+    pub(crate) struct Matching {
+        of_webhook: Box<[Rule]> = "rules",
+        of_policy: Box<[Rule]> = "resourceRules",
+        excluded: Box<[Rule]> = "excludeResourceRules",
+        match_policy: Text = "matchPolicy",
+        namespaces: Value = "namespaceSelector",
+        objects: Value = "objectSelector",
+    }
+
+    /// A match condition or a variable.
+    pub(crate) struct Expression {
+        name: String = "name",
+        text: String = "expression",
+    }
+
+    struct Configuration: View {
+        /// They stay trees, since each is both a [`Matching`] and a [`WebhookSpec`].
+        webhooks: Box<[Value]> = "webhooks",
+    }
+
+    struct WebhookSpec {
+        name: String = "name",
+        conditions: Box<[Expression]> = "matchConditions",
+        client: Value = "clientConfig",
+        timeout_seconds: Option<u64> = "timeoutSeconds",
+        review_versions: Box<[String]> = "admissionReviewVersions",
+        side_effects: String = "sideEffects",
+        failure_policy: Text = "failurePolicy",
+        reinvocation_policy: Text = "reinvocationPolicy",
+    }
 }
 
 /// Which requests a webhook, a policy or its binding sees.
 #[derive(Debug)]
 pub(crate) struct Constraints {
     /// Those that match one of these rules.
-    pub(crate) rules: Vec<Rule>,
+    pub(crate) rules: Box<[Rule]>,
     /// Those that match one of these rules are not visible.
-    pub(crate) excluded: Vec<Rule>,
+    pub(crate) excluded: Box<[Rule]>,
     /// Whether no rules means all requests.
     pub(crate) rules_are_optional: bool,
     /// Whether rules also match requests for other versions of their resources.
@@ -61,22 +94,21 @@ pub(crate) struct Constraints {
 }
 
 impl Constraints {
-    /// Reads selectors, and the rules at `path`.
-    fn read(tree: &Value, path: &str) -> Self {
-        let rules = |path: &str| list(tree, path).iter().map(Rule::read).collect();
+    fn of_webhook(matching: Matching) -> Self {
         Constraints {
-            rules: rules(path),
-            excluded: rules("/excludeResourceRules"),
+            rules: matching.of_webhook,
+            excluded: matching.excluded,
             rules_are_optional: false,
-            equivalent: text(tree, "/matchPolicy") != "Exact",
-            namespaces: LabelSelector::from_structure(tree.get("namespaceSelector")),
-            objects: LabelSelector::from_structure(tree.get("objectSelector")),
+            equivalent: matching.match_policy != "Exact",
+            namespaces: LabelSelector::from_structure(Some(&matching.namespaces)),
+            objects: LabelSelector::from_structure(Some(&matching.objects)),
         }
     }
 
-    /// Reads `matchConstraints` or `matchResources` of a policy or binding.
-    pub(crate) fn of_policy(tree: &Value) -> Self {
-        Constraints { rules_are_optional: true, ..Constraints::read(tree, "/resourceRules") }
+    /// Converts `matchConstraints` or `matchResources` of a policy or binding.
+    pub(crate) fn of_policy(mut matching: Matching) -> Self {
+        let rules = std::mem::take(&mut matching.of_policy);
+        Constraints { rules, rules_are_optional: true, ..Constraints::of_webhook(matching) }
     }
 }
 
@@ -113,41 +145,22 @@ pub(crate) struct Webhook {
     pub(crate) reinvoke_if_needed: bool,
 }
 
-/// The strings of the list at a path.
-pub(crate) fn texts(tree: &Value, path: &str) -> Vec<String> {
-    list(tree, path).iter().filter_map(Value::as_str).map(str::to_owned).collect()
-}
-
-impl Rule {
-    fn read(tree: &Value) -> Self {
-        Rule {
-            operations: texts(tree, "/operations"),
-            groups: texts(tree, "/apiGroups"),
-            versions: texts(tree, "/apiVersions"),
-            resources: texts(tree, "/resources"),
-            scope: text(tree, "/scope").to_owned(),
-            names: texts(tree, "/resourceNames"),
-        }
-    }
-}
-
 impl Webhook {
     /// Reads an entry of a configuration's `webhooks`, which was validated when it was stored.
     pub(crate) fn read(tree: &Value, configuration: &str) -> Self {
-        let seconds = tree.get("timeoutSeconds").and_then(Value::as_u64).unwrap_or(TIMEOUT);
-        let conditions = list(tree, "/matchConditions").iter();
+        let spec = WebhookSpec::from_tree(tree);
         Webhook {
-            name: text(tree, "/name").to_owned(),
+            name: spec.name,
             configuration: configuration.into(),
-            constraints: Constraints::read(tree, "/rules"),
-            expressions: conditions.map(|condition| text(condition, "/expression").to_owned()).collect(),
+            constraints: Constraints::of_webhook(Matching::from_tree(tree)),
+            expressions: spec.conditions.into_iter().map(|condition| condition.text).collect(),
             conditions: Compilation::default(),
-            target: Target::read(tree.get("clientConfig").unwrap_or(&Value::Null)).map_err(|e| e.to_string()),
-            timeout: Duration::from_secs(seconds),
-            review_versions: texts(tree, "/admissionReviewVersions"),
-            side_effects: text(tree, "/sideEffects").to_owned(),
-            ignores_failure: text(tree, "/failurePolicy") == "Ignore",
-            reinvoke_if_needed: text(tree, "/reinvocationPolicy") == "IfNeeded",
+            target: Target::read(&spec.client).map_err(|e| e.to_string()),
+            timeout: Duration::from_secs(spec.timeout_seconds.unwrap_or(TIMEOUT)),
+            review_versions: spec.review_versions.into(),
+            side_effects: spec.side_effects,
+            ignores_failure: spec.failure_policy == "Ignore",
+            reinvoke_if_needed: spec.reinvocation_policy == "IfNeeded",
         }
     }
 
@@ -216,7 +229,7 @@ impl Index for Configurations {
     fn put(&mut self, step: Step, object: &Object) {
         let name = &object.meta().name;
         let read = |tree: &Value| Arc::new(Webhook::read(tree, name));
-        let webhooks = list(&object.value(), "/webhooks").iter().map(read).collect();
+        let webhooks = Configuration::decode(object).webhooks.iter().map(read).collect();
         self.change(step, |configurations| {
             configurations.insert(name.clone(), webhooks);
         });

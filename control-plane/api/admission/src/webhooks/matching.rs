@@ -339,7 +339,7 @@ mod tests {
                 let versions = || others.as_slice();
                 let namespace_labels = |_: &str| -> Result<Labels, Status> { Ok(Labels::new()) };
                 let lookup = Lookup { versions: &versions, namespace_labels: &namespace_labels };
-                let constraints = Constraints::of_policy(&constraints);
+                let constraints = Constraints::of_policy(skep_views::FromTree::from_tree(&constraints));
                 find(&constraints, request, &json!({"metadata": {}}), None, &lookup).unwrap().is_some()
             })
         };

@@ -11,6 +11,7 @@ use skep_object::{GroupVersionKind, Status};
 use skep_registry::bodies;
 use skep_registry::hooks::{Operation, Origin, WriteRequest};
 use skep_registry::request::{param, user_value};
+use skep_views::{FromTree as _, Header};
 use std::collections::BTreeMap;
 
 const GROUP: &str = "admission.k8s.io";
@@ -178,11 +179,9 @@ pub(crate) fn read(answer: &Value, version: &str, uid: &str, step: Step) -> Resu
 /// Checks that an answer is an AdmissionReview of `v1`.
 fn check_type(answer: &Value) -> Result<(), String> {
     let expected = format!("{GROUP}/v1, Kind=AdmissionReview");
-    let version = match text(answer, "/apiVersion") {
-        "" => "/",
-        version => version,
-    };
-    let given = format!("{version}, Kind={}", text(answer, "/kind"));
+    let Header { api_version, kind, .. } = Header::from_tree(answer);
+    let version = if api_version.is_empty() { "/" } else { &api_version };
+    let given = format!("{version}, Kind={kind}");
     if given == expected {
         return Ok(());
     }
