@@ -11,6 +11,7 @@ use skep_client::{Client, Collection, Config, DeleteOptions, HttpClient, WriteOp
 use skep_object::{GroupResource, Status};
 use skep_pki::Pki;
 use skep_registry::cache::store_key;
+use skep_views::{FromTree as _, Reference, views};
 use std::path::{Path, PathBuf};
 
 /// Name of the ClusterRoleBinding.
@@ -38,11 +39,17 @@ pub(crate) fn new_binding() -> Value {
     })
 }
 
+views! {
+    struct Binding {
+        subjects: Box<[Reference]> = "subjects",
+    }
+}
+
 /// The group of the administrators in the binding.
-pub(crate) fn group(binding: &Value) -> Option<&str> {
-    let groups = binding["subjects"].as_array()?.iter().filter(|subject| subject["kind"] == "Group");
-    let is_own = |name: &&str| name.strip_prefix(BINDING).is_some_and(|rest| rest.starts_with(':'));
-    groups.filter_map(|subject| subject["name"].as_str()).find(is_own)
+pub(crate) fn group(binding: &Value) -> Option<String> {
+    let is_own = |name: &str| name.strip_prefix(BINDING).is_some_and(|rest| rest.starts_with(':'));
+    let subjects = Binding::from_tree(binding).subjects;
+    Some(subjects.iter().find(|subject| subject.kind == "Group" && is_own(&subject.name))?.name.to_string())
 }
 
 /// Replaces the binding by one for a new group, which is returned.
@@ -53,7 +60,7 @@ pub(crate) async fn revoke(client: &HttpClient) -> Result<String, Status> {
         _ => {}
     }
     let created = client.create(&bindings(), new_binding(), &WriteOptions::default()).await?.value();
-    Ok(group(&created).unwrap_or_default().to_owned())
+    Ok(group(&created).unwrap_or_default())
 }
 
 /// The running server of a data directory, for commands of its owner. They sign their own certificates, so they need no binding.

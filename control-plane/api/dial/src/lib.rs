@@ -17,7 +17,8 @@ pub(crate) use service::Endpoint;
 pub use service::Services;
 use target::authority;
 pub use target::{
-    ProxyName, Security, Target, agent, backend_failure, may_be_dialled, node, pod, unreachable,
+    DialledNode, NodeEndpoints, ProxyName, Security, Target, agent, backend_failure, may_be_dialled, node,
+    pod, unreachable,
 };
 
 use bytes::Bytes;

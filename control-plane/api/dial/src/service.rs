@@ -1,12 +1,11 @@
 //! Resolves a Service to one of its endpoints, for proxies and webhooks.
 
-use super::target::{ProxyName, Security, Target, list, relay, text};
-use serde_json::Value;
+use super::target::{DialledNode, ProxyName, Security, Target, relay};
 use skep_object::well_known::SERVICE_NAME;
 use skep_object::{GroupResource, Object, Status};
 use skep_registry::cache::Caches;
 use skep_views::service::Port;
-use skep_views::{EndpointSlice, Service, Text, View as _};
+use skep_views::{EndpointSlice, PodDetails, Service, Text, View as _};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -171,23 +170,22 @@ impl Services {
         Target { host: endpoint.host.clone(), port: endpoint.port, security: Security::Plain, relay }
     }
 
-    fn pod(&self, namespace: &str, name: &str) -> Option<Value> {
-        Some(self.caches.peek(&GroupResource::new("", "pods"), namespace, name)?.value())
+    fn pod(&self, namespace: &str, name: &str) -> Option<PodDetails> {
+        let pod = self.caches.peek(&GroupResource::new("", "pods"), namespace, name)?;
+        Some(PodDetails::decode(&pod))
     }
 
     /// The agent that relays connections to a pod.
-    pub fn agent_of(&self, pod: &Value) -> Option<Box<Target>> {
-        let node = self.caches.peek(&GroupResource::new("", "nodes"), "", text(pod, "/spec/nodeName"))?;
-        relay(pod, &node.value())
+    pub fn agent_of(&self, pod: &PodDetails) -> Option<Box<Target>> {
+        let node = self.caches.peek(&GroupResource::new("", "nodes"), "", &pod.spec.node_name)?;
+        relay(pod, &DialledNode::decode(&node))
     }
 
     /// Whether a backend's address really belongs to its pod. Users who may write EndpointSlices must not be able to redirect
     /// the server's requests to other addresses.
     fn is_pod(&self, namespace: &str, backend: &Backend) -> bool {
         let pod = backend.pod.as_ref().and_then(|pod| self.pod(namespace, &pod.name));
-        pod.is_some_and(|pod| {
-            list(&pod, "/status/podIPs").any(|ip| text(ip, "/ip").parse() == Ok(backend.address))
-        })
+        pod.is_some_and(|pod| pod.status.pod_ips.iter().any(|one| one.ip.parse() == Ok(backend.address)))
     }
 }
 

@@ -1,9 +1,23 @@
 //! Computes the address and protocol for requests to a pod, a node or a Service endpoint.
 
-use serde_json::Value;
-pub(crate) use skep_object::json::text;
 use skep_object::{Reason, Status};
+use skep_views::node::NodeAddress;
+use skep_views::{PodDetails, Text, views};
 use std::net::IpAddr;
+
+views! {
+    /// A node, as far as connections to it need.
+    pub struct DialledNode: View {
+        name: Text = "metadata" / "name",
+        status: NodeEndpoints = "status",
+    }
+
+    /// Where a node listens.
+    pub struct NodeEndpoints {
+        addresses: Box<[NodeAddress]> = "addresses",
+        agent_port: u16 = "daemonEndpoints" / "kubeletEndpoint" / "Port",
+    }
+}
 
 /// Transport security of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -99,10 +113,6 @@ pub fn unreachable(why: impl std::fmt::Display) -> Status {
     Status::unavailable(format!("error trying to reach service: {why}"))
 }
 
-pub(crate) fn list<'a>(tree: &'a Value, pointer: &str) -> impl Iterator<Item = &'a Value> {
-    tree.pointer(pointer).and_then(Value::as_array).into_iter().flatten()
-}
-
 /// Whether the server may proxy to an address: not to loopback, link-local, multicast, broadcast or unspecified ones.
 pub fn may_be_dialled(address: IpAddr) -> bool {
     match address {
@@ -140,47 +150,42 @@ fn not_allowed() -> Status {
 }
 
 /// The target of a pod: its first address, and by default the first declared container port.
-pub fn pod(pod: &Value, requested: &ProxyName<'_>) -> Result<Target, Status> {
-    let host = list(pod, "/status/podIPs").map(|ip| text(ip, "/ip")).next().unwrap_or_default();
-    let host = if host.is_empty() { text(pod, "/status/podIP") } else { host };
+pub fn pod(pod: &PodDetails, requested: &ProxyName<'_>) -> Result<Target, Status> {
+    let first = pod.status.pod_ips.first().map(|one| &one.ip).filter(|ip| !ip.is_empty());
+    let host = first.unwrap_or(&pod.status.pod_ip).as_str();
     let address: IpAddr = host.parse().map_err(|_| not_allowed())?;
     if !may_be_dialled(address) {
         return Err(not_allowed());
     }
-    let declared = || {
-        let of = |c: &Value| c.pointer("/ports/0/containerPort").and_then(Value::as_u64);
-        list(pod, "/spec/containers").find_map(of).and_then(|port| u16::try_from(port).ok())
-    };
-    let port = match declared().filter(|_| requested.port.is_empty()) {
-        Some(port) => port,
+    let declared = pod.spec.containers.iter().find_map(|container| container.ports.first());
+    let port = match declared.filter(|_| requested.port.is_empty()) {
+        Some(port) => port.container_port,
         None => requested.number()?,
     };
     Ok(Target { host: host.to_owned(), port, security: requested.security(), relay: None })
 }
 
 /// The target of a node's agent; its internal address is preferred.
-pub fn agent(node: &Value) -> Result<Target, Status> {
+pub fn agent(node: &DialledNode) -> Result<Target, Status> {
     let of = |kind: &str| {
-        let found = list(node, "/status/addresses").find(|a| text(a, "/type") == kind);
-        found.map(|a| text(a, "/address")).filter(|a| !a.is_empty())
+        let found = node.status.addresses.iter().find(|a| a.kind == kind);
+        found.map(|a| a.address.as_str()).filter(|a| !a.is_empty())
     };
-    let name = text(node, "/metadata/name");
+    let name = node.name.as_str();
     let host = ["InternalIP", "ExternalIP", "Hostname"].into_iter().find_map(of).ok_or_else(|| {
         Status::internal(format!("no preferred addresses found; node {name:?} has not reported any"))
     })?;
-    let port = node.pointer("/status/daemonEndpoints/kubeletEndpoint/Port").and_then(Value::as_u64);
-    let port = port.and_then(|p| u16::try_from(p).ok()).filter(|p| *p > 0).unwrap_or(AGENT_PORT);
+    let port = Some(node.status.agent_port).filter(|port| *port > 0).unwrap_or(AGENT_PORT);
     Ok(Target { host: host.to_owned(), port, security: Security::Agent(name.to_owned()), relay: None })
 }
 
 /// The agent that relays to a pod, given its node; none for host-network pods, which are routable.
-pub(crate) fn relay(pod: &Value, node: &Value) -> Option<Box<Target>> {
-    let host_network = pod.pointer("/spec/hostNetwork").and_then(Value::as_bool) == Some(true);
-    if host_network { None } else { agent(node).ok().map(Box::new) }
+pub(crate) fn relay(pod: &PodDetails, node: &DialledNode) -> Option<Box<Target>> {
+    if pod.spec.host_network { None } else { agent(node).ok().map(Box::new) }
 }
 
 /// The target of a node: its agent by default or for the agent's port, otherwise the given port.
-pub fn node(node: &Value, requested: &ProxyName<'_>) -> Result<Target, Status> {
+pub fn node(node: &DialledNode, requested: &ProxyName<'_>) -> Result<Target, Status> {
     let agent = agent(node)?;
     if requested.port.is_empty() || requested.port == agent.port.to_string() {
         return Ok(agent);
@@ -196,7 +201,8 @@ pub fn backend_failure(why: impl std::fmt::Display) -> Status {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use serde_json::{Value, json};
+    use skep_views::FromTree as _;
 
     #[test]
     fn proxy_names_are_parsed() {
@@ -240,7 +246,7 @@ mod tests {
         let it = json!({"status": {"podIP": "10.1.0.2", "podIPs": [{"ip": "10.1.0.2"}, {"ip": "fd00::2"}]},
             "spec": {"containers": [{"name": "a"}, {"name": "b", "ports": [{"containerPort": 8080}]}]}});
         let to = |it: &Value, id: &str| {
-            let target = pod(it, &ProxyName::parse(id, "pod").unwrap());
+            let target = pod(&PodDetails::from_tree(it), &ProxyName::parse(id, "pod").unwrap());
             target.map(|t| (t.authority(), t.security)).map_err(|s| (s.code, s.message))
         };
         assert_eq!(to(&it, "p"), Ok(("10.1.0.2:8080".into(), Security::Plain)));
@@ -264,6 +270,7 @@ mod tests {
         let it = json!({"metadata": {"name": "n"}, "status": {
             "addresses": [{"type": "Hostname", "address": "h"}, {"type": "InternalIP", "address": "10.0.0.1"}],
             "daemonEndpoints": {"kubeletEndpoint": {"Port": 10351}}}});
+        let it = DialledNode::from_tree(&it);
         let to = |id: &str| {
             let target = node(&it, &ProxyName::parse(id, "node").unwrap()).unwrap();
             (target.authority(), target.security)
@@ -273,10 +280,11 @@ mod tests {
         assert_eq!(to("n:9100"), ("10.0.0.1:9100".into(), Security::Node { secure: false }));
         assert_eq!(to("https:n:9100"), ("10.0.0.1:9100".into(), Security::Node { secure: true }));
         let host = json!({"status": {"addresses": [{"type": "Hostname", "address": "h"}]}});
-        assert_eq!(agent(&host).unwrap().authority(), "h:10250");
-        assert_eq!(relay(&json!({"spec": {"hostNetwork": false}}), &it), agent(&it).ok().map(Box::new));
-        assert_eq!(relay(&json!({"spec": {"hostNetwork": true}}), &it), None);
-        assert_eq!(agent(&json!({})).unwrap_err().code, 500);
+        assert_eq!(agent(&DialledNode::from_tree(&host)).unwrap().authority(), "h:10250");
+        let pod = |on_host: bool| PodDetails::from_tree(&json!({"spec": {"hostNetwork": on_host}}));
+        assert_eq!(relay(&pod(false), &it), agent(&it).ok().map(Box::new));
+        assert_eq!(relay(&pod(true), &it), None);
+        assert_eq!(agent(&DialledNode::default()).unwrap_err().code, 500);
     }
 
     #[test]

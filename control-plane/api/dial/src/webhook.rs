@@ -13,6 +13,7 @@ use serde_json::Value;
 use skep_object::Status;
 use skep_pki::tls::{self, Configurations};
 use skep_registry::hooks::{Body, full};
+use skep_views::{FromTree as _, views};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -132,26 +133,34 @@ enum Address {
     Service { namespace: String, name: String, port: u16, path: String },
 }
 
+views! {
+    struct ClientConfig {
+        bundle: String = "caBundle",
+        service: Option<ServiceReference> = "service",
+        url: String = "url",
+    }
+
+    struct ServiceReference {
+        namespace: String = "namespace",
+        name: String = "name",
+        port: Option<u64> = "port",
+        path: String = "path",
+    }
+}
+
 impl Target {
     /// Parses a `clientConfig`.
     pub fn read(config: &Value) -> Result<Self, CallError> {
-        let text =
-            |tree: &Value, key: &str| tree.get(key).and_then(Value::as_str).unwrap_or_default().to_owned();
+        let ClientConfig { bundle, service, url } = ClientConfig::from_tree(config);
         let malformed =
             |why: &dyn std::fmt::Display| CallError::Config(format!("invalid clientConfig: {why}"));
-        let bundle = base64::engine::general_purpose::STANDARD.decode(text(config, "caBundle"));
+        let bundle = base64::engine::general_purpose::STANDARD.decode(bundle);
         let authorities = bundle.map_err(|e| malformed(&e))?.trim_ascii().to_vec();
-        if let Some(service) = config.get("service").filter(|s| !s.is_null()) {
-            let port = service.get("port").and_then(Value::as_u64).unwrap_or(443);
-            let address = Address::Service {
-                namespace: text(service, "namespace"),
-                name: text(service, "name"),
-                port: u16::try_from(port).map_err(|e| malformed(&e))?,
-                path: clean(&text(service, "path")),
-            };
+        if let Some(ServiceReference { namespace, name, port, path }) = service {
+            let port = u16::try_from(port.unwrap_or(443)).map_err(|e| malformed(&e))?;
+            let address = Address::Service { namespace, name, port, path: clean(&path) };
             return Ok(Target { authorities, address });
         }
-        let url = text(config, "url");
         let url: Uri = url.parse().map_err(|e: http::uri::InvalidUri| malformed(&e))?;
         if url.scheme_str() != Some("https") || url.host().is_none() {
             return Err(malformed(&"the URL must begin with https:// and name a host"));

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 use skep_client::{Client, Collection, DeleteOptions, ListOptions, WriteOptions};
 use skep_kinds::apiservice::{CUSTOM_PRIORITY, priority};
-use skep_object::{GroupVersion, Status};
+use skep_object::{GroupVersion, Object, Status};
 use skep_registry::cache::Caches;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -67,11 +67,10 @@ async fn sync(
 ) -> Result<(), Status> {
     let collection = Collection::of(GROUP, "v1", RESOURCE);
     let listed = client.list(&collection, &ListOptions::default()).await?;
-    let managed = |object: &Value| {
-        let labels = object.pointer("/metadata/labels");
-        labels.and_then(|l| l.get(MANAGED)).and_then(Value::as_str).unwrap_or_default().to_owned()
+    let managed = |object: &Object| {
+        object.meta().labels.get(MANAGED).map(|value| value.to_string()).unwrap_or_default()
     };
-    let existing = listed.items.iter().map(|o| (o.meta().name.to_string(), managed(&o.value()))).collect();
+    let existing = listed.items.iter().map(|o| (o.meta().name.to_string(), managed(o))).collect();
     let plan = plan(served, &existing, before);
     for object in plan.create {
         match client.create(&collection, object, &WriteOptions::default()).await {

@@ -2,17 +2,17 @@
 //! and endpoints must exist, and the aggregated server must answer; that is checked after changes and periodically.
 
 use crate::aggregation::apiservices::{GROUP, RESOURCE};
+use crate::aggregation::registration::Registration;
 use crate::aggregation::{Aggregator, Backend};
 use crate::status_updates::{self, StatusUpdate};
 use jiff::Timestamp;
-use serde_json::{Value, json};
+use serde_json::json;
 use skep_api::openapi::v3_path;
 use skep_client::{Change, Client, Collection, Informer, Patch, WorkQueue, WriteOptions};
 use skep_metrics::{Exposition, Kind, Numbers};
+use skep_object::Object;
 use skep_object::conditions::Condition;
-use skep_object::json::text;
 use skep_object::well_known::SERVICE_NAME;
-use skep_object::{GroupVersion, Object};
 use skep_views::endpoints::Endpoint;
 use skep_views::{EndpointSlice, Service, View as _};
 use std::sync::Arc;
@@ -68,8 +68,8 @@ fn address(backend: &Backend, service: &Service) -> String {
 }
 
 /// The patch that sets the condition; none if nothing changes.
-fn status_patch(object: &Object, tree: &Value, new: &Condition) -> Option<Patch> {
-    let changed = skep_object::conditions::changed(tree, new, Timestamp::now())?;
+fn status_patch(object: &Object, new: &Condition) -> Option<Patch> {
+    let changed = skep_object::conditions::changed(&object.value(), new, Timestamp::now())?;
     Some(Patch::Merge(json!({
         "metadata": {"resourceVersion": object.revision().to_string()},
         "status": {"conditions": changed["status"]["conditions"]},
@@ -78,12 +78,11 @@ fn status_patch(object: &Object, tree: &Value, new: &Condition) -> Option<Patch>
 
 /// The status update of a version that this server serves.
 fn local_update(object: &Object) -> StatusUpdate {
-    let tree = object.value();
-    if tree.get("spec").is_none_or(|spec| Backend::read(spec).is_some()) {
+    if Registration::read(object).is_none_or(|registration| registration.backend.is_some()) {
         return StatusUpdate::Final;
     }
     let local = condition("True", "Local", "Local APIServices are always available");
-    status_patch(object, &tree, &local).map_or(StatusUpdate::Final, StatusUpdate::Patch)
+    status_patch(object, &local).map_or(StatusUpdate::Final, StatusUpdate::Patch)
 }
 
 /// Whether a change is more than one of the status, which this controller writes itself.
@@ -98,19 +97,13 @@ static FAILURES: Numbers<2> = Numbers::counter(
     "How often an APIService became unavailable.",
 );
 
-fn is_available(registration: &Value) -> bool {
-    skep_object::conditions::find(registration, "Available")
-        .is_some_and(|condition| condition["status"] == "True")
-}
-
 /// Appends the metrics of aggregated servers.
 pub(crate) fn expose(caches: &skep_registry::cache::Caches, out: &mut Exposition) {
     let mut family =
         out.family("aggregator_unavailable_apiservice", Kind::Gauge, "Whether an APIService is unavailable.");
     for object in caches.peek_all(&skep_object::GroupResource::new(GROUP, RESOURCE), None) {
-        let tree = object.value();
-        if Backend::read(&tree["spec"]).is_some() {
-            family.sample(&[("name", &object.meta().name)], u8::from(!is_available(&tree)));
+        if let Some(Registration { backend: Some(_), is_available, .. }) = Registration::read(&object) {
+            family.sample(&[("name", &object.meta().name)], u8::from(!is_available));
         }
     }
     FAILURES.expose(out);
@@ -175,9 +168,11 @@ impl Checker {
             FAILURES.retain(|[of, _]| of != name);
             return Ok(false);
         };
-        let tree = object.value();
-        let spec = tree.get("spec").unwrap_or(&Value::Null);
-        let Some(backend) = Backend::read(spec) else { return Ok(false) };
+        let Some(Registration { version, backend: Some(backend), is_available, .. }) =
+            Registration::read(&object)
+        else {
+            return Ok(false);
+        };
         let service =
             self.services.get(&backend.namespace, &backend.name).map(|service| Service::decode(&service));
         let slices = self.slices.labelled(&backend.namespace, SERVICE_NAME, &backend.name);
@@ -186,8 +181,6 @@ impl Checker {
         let new = match obstacle(&backend, service.as_ref(), &slices) {
             Some(found) => found,
             None => {
-                let version =
-                    GroupVersion::new(text(spec, "group").to_owned(), text(spec, "version").to_owned());
                 let address = address(&backend, &service.unwrap_or_default());
                 let path = format!("/{}", v3_path(&version));
                 match self.aggregator.check(&backend, &path, &address).await {
@@ -199,10 +192,10 @@ impl Checker {
                 }
             }
         };
-        if let Some(patch) = status_patch(&object, &tree, &new) {
+        if let Some(patch) = status_patch(&object, &new) {
             let target = Collection::of(GROUP, "v1", RESOURCE).object(name).sub("status");
             let written = self.client.patch(&target, &patch, &options()).await;
-            if written.is_ok() && is_available(&tree) && new.status != "True" {
+            if written.is_ok() && is_available && new.status != "True" {
                 FAILURES.add([name, new.reason], 1);
             }
             written
@@ -252,12 +245,16 @@ pub(crate) async fn run(client: Arc<dyn Client>, aggregator: Arc<Aggregator>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::aggregation::registration::Spec;
+    use serde_json::Value;
     use skep_views::FromTree as _;
 
     #[test]
     fn unavailable_versions_name_the_missing_part() {
-        let backend =
-            Backend::read(&json!({"service": {"namespace": "n", "name": "s", "port": 8443}})).unwrap();
+        let backend = Backend::read(Spec::from_tree(
+            &json!({"service": {"namespace": "n", "name": "s", "port": 8443}}),
+        ))
+        .unwrap();
         let mut service = json!({"spec": {"type": "ClusterIP", "ports": [{"name": "api", "port": 443}]}});
         let mut slice = json!({
             "ports": [{"name": "api", "port": 8443}], "endpoints": [{"conditions": {"ready": false}}],
@@ -293,7 +290,8 @@ mod tests {
 
     #[test]
     fn messages_have_the_address_of_the_service() {
-        let backend = Backend::read(&json!({"service": {"namespace": "n", "name": "s"}})).unwrap();
+        let backend =
+            Backend::read(Spec::from_tree(&json!({"service": {"namespace": "n", "name": "s"}}))).unwrap();
         for (spec, want) in [
             (json!({"clusterIP": "10.96.0.9"}), "10.96.0.9:443"),
             (json!({"clusterIP": "fd00::9"}), "[fd00::9]:443"),

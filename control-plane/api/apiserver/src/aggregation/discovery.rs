@@ -1,116 +1,157 @@
 //! Reads the discovery documents of aggregated servers, in both formats.
 
-use serde_json::{Map, Value, json};
+use serde::Serialize;
+use serde_json::Value;
 use skep_object::GroupVersion;
-pub(super) use skep_object::json::text;
+use skep_views::{FromTree as _, Header, Text, views};
+use std::collections::BTreeMap;
 
-/// The elements of the list at a JSON pointer.
-pub(super) fn items<'a>(tree: &'a Value, pointer: &str) -> std::slice::Iter<'a, Value> {
-    tree.pointer(pointer).and_then(Value::as_array).map(|list| list.iter()).unwrap_or_default()
+views! {
+    /// A resource in aggregated discovery. Only known fields of the right type are kept.
+    #[derive(Serialize)]
+    #[serde(rename_all = "camelCase")]
+    pub(super) struct Entry {
+        resource: Option<String> = "resource",
+        #[serde(skip_serializing_if = "Option::is_none")]
+        scope: Option<String> = "scope",
+        #[serde(skip_serializing_if = "Option::is_none")]
+        singular_resource: Option<String> = "singularResource",
+        verbs: Box<[String]> = "verbs",
+        #[serde(skip_serializing_if = "<[_]>::is_empty")]
+        short_names: Box<[String]> = "shortNames",
+        #[serde(skip_serializing_if = "<[_]>::is_empty")]
+        categories: Box<[String]> = "categories",
+        response_kind: Kind = "responseKind",
+        #[serde(skip_serializing_if = "<[_]>::is_empty")]
+        subresources: Box<[Subresource]> = "subresources",
+    }
+
+    /// A subresource in aggregated discovery.
+    #[derive(Serialize)]
+    #[serde(rename_all = "camelCase")]
+    pub(super) struct Subresource {
+        subresource: Option<String> = "subresource",
+        verbs: Box<[String]> = "verbs",
+        #[serde(skip_serializing_if = "<[_]>::is_empty")]
+        short_names: Box<[String]> = "shortNames",
+        #[serde(skip_serializing_if = "<[_]>::is_empty")]
+        categories: Box<[String]> = "categories",
+        response_kind: Kind = "responseKind",
+    }
+
+    /// The kind of a response. It is written even if it is empty, since some clients fail without one.
+    #[derive(Serialize)]
+    pub(super) struct Kind {
+        group: String = "group",
+        version: String = "version",
+        kind: String = "kind",
+    }
+
+    struct GroupList {
+        groups: Box<[Group]> = "items",
+    }
+
+    struct Group {
+        name: Text = "metadata" / "name",
+        versions: Box<[Version]> = "versions",
+    }
+
+    struct Version {
+        name: Text = "version",
+        resources: Box<[Entry]> = "resources",
+    }
+
+    struct LegacyList {
+        resources: Box<[LegacyEntry]> = "resources",
+    }
+
+    struct LegacyEntry {
+        name: String = "name",
+        singular_name: String = "singularName",
+        namespaced: bool = "namespaced",
+        group: String = "group",
+        version: String = "version",
+        kind: String = "kind",
+        verbs: Box<[String]> = "verbs",
+        short_names: Box<[String]> = "shortNames",
+        categories: Box<[String]> = "categories",
+    }
+
+    struct OpenApiIndex {
+        paths: BTreeMap<Text, OpenApiLink> = "paths",
+    }
+
+    struct OpenApiLink {
+        url: Option<String> = "serverRelativeURL",
+    }
+}
+
+/// The paths and URLs in an index of OpenAPI 3 documents.
+pub(crate) fn openapi_urls(index: &Value) -> impl Iterator<Item = (String, String)> + use<> {
+    OpenApiIndex::from_tree(index)
+        .paths
+        .into_iter()
+        .filter_map(|(path, link)| Some((path.to_string(), link.url?)))
 }
 
 /// Whether a document is an `APIGroupDiscoveryList`, which older servers do not have.
 pub(super) fn is_aggregated(document: &Value) -> bool {
-    text(document, "/kind") == "APIGroupDiscoveryList"
+    Header::from_tree(document).kind == "APIGroupDiscoveryList"
 }
 
-/// The resources of a version in an `APIGroupDiscoveryList`; empty if it lacks the version. Only known fields of the right type are
-/// kept.
-pub(super) fn resources(document: &Value, version: &GroupVersion) -> Vec<Value> {
-    let mut found = Vec::new();
-    for group in items(document, "/items") {
-        for listed in items(group, "/versions") {
-            if text(group, "/metadata/name") == &*version.group
-                && text(listed, "/version") == &*version.version
-            {
-                found.extend(items(listed, "/resources").filter_map(resource));
-            }
-        }
-    }
-    found
-}
-
-fn resource(entry: &Value) -> Option<Value> {
-    let mut out = fields(entry, "resource", &["scope", "singularResource"])?;
-    let subresources: Vec<Value> = items(entry, "/subresources")
-        .filter_map(|sub| fields(sub, "subresource", &[]))
-        .map(Value::Object)
-        .collect();
-    if !subresources.is_empty() {
-        out.insert("subresources".into(), subresources.into());
-    }
-    Some(Value::Object(out))
-}
-
-/// The fields that resources and subresources share, and the additional `texts`; none without a name.
-fn fields(entry: &Value, name: &str, texts: &[&str]) -> Option<Map<String, Value>> {
-    let mut out = Map::new();
-    out.insert(name.to_owned(), entry.get(name)?.as_str()?.into());
-    for key in texts {
-        if let Some(text) = entry.get(*key).and_then(Value::as_str) {
-            out.insert((*key).to_owned(), text.into());
-        }
-    }
-    for key in ["verbs", "shortNames", "categories"] {
-        let list: Vec<&str> = items(entry, &format!("/{key}")).filter_map(Value::as_str).collect();
-        if key == "verbs" || !list.is_empty() {
-            out.insert(key.to_owned(), list.into());
-        }
-    }
-    // Some clients fail without a kind.
-    let kind = |key: &str| text(entry, &format!("/responseKind/{key}")).to_owned();
-    let response = json!({"group": kind("group"), "version": kind("version"), "kind": kind("kind")});
-    out.insert("responseKind".into(), response);
-    Some(out)
+/// The resources of a version in an `APIGroupDiscoveryList`; empty if it lacks the version. Entries without a name are left out.
+pub(super) fn resources(document: &Value, version: &GroupVersion) -> Vec<Entry> {
+    let groups =
+        GroupList::from_tree(document).groups.into_iter().filter(|group| group.name == *version.group);
+    let versions = groups.flat_map(|group| group.versions).filter(|listed| listed.name == *version.version);
+    let named = |entry: Entry| {
+        let subresources = entry.subresources.into_iter().filter(|sub| sub.subresource.is_some()).collect();
+        entry.resource.is_some().then_some(Entry { subresources, ..entry })
+    };
+    versions.flat_map(|listed| listed.resources).filter_map(named).collect()
 }
 
 /// The resources in an `APIResourceList`, in the form of aggregated discovery.
-pub(super) fn legacy_resources(document: &Value, version: &GroupVersion) -> Vec<Value> {
-    let kind = |entry: &Value| {
+pub(super) fn legacy_resources(document: &Value, version: &GroupVersion) -> Vec<Entry> {
+    let kind = |entry: &LegacyEntry| {
         // Without a group and version, the kind is of the list's version.
-        let (group, own_version) = match (text(entry, "/group"), text(entry, "/version")) {
+        let (group, version) = match (&*entry.group, &*entry.version) {
             ("", "") => (&*version.group, &*version.version),
             other => other,
         };
-        json!({"group": group, "version": own_version, "kind": text(entry, "/kind")})
+        Kind { group: group.to_owned(), version: version.to_owned(), kind: entry.kind.clone() }
     };
-    let scope = |entry: &Value| {
-        let is_namespaced = entry.get("namespaced") == Some(&Value::Bool(true));
-        if is_namespaced { "Namespaced" } else { "Cluster" }
+    let bare = |name: &str, entry: &LegacyEntry| Entry {
+        resource: Some(name.to_owned()),
+        scope: Some(if entry.namespaced { "Namespaced" } else { "Cluster" }.to_owned()),
+        ..Entry::default()
     };
-    let mut found: Vec<Value> = Vec::new();
-    let all = items(document, "/resources");
-    for entry in all.clone() {
-        let name = text(entry, "/name");
-        if name.is_empty() || name.contains('/') {
-            continue;
-        }
-        let mut converted = entry.clone();
-        converted["resource"] = name.into();
-        converted["singularResource"] = text(entry, "/singularName").into();
-        converted["scope"] = scope(entry).into();
-        converted["responseKind"] = kind(entry);
-        found.extend(resource(&converted));
-    }
-    for entry in all {
-        let Some((parent, name)) = text(entry, "/name").split_once('/') else { continue };
-        let subresource = json!({
-            "subresource": name, "verbs": items(entry, "/verbs").collect::<Vec<_>>(), "responseKind": kind(entry),
-        });
-        let at = found.iter().position(|resource| text(resource, "/resource") == parent);
+    let whole = |entry: &LegacyEntry| Entry {
+        singular_resource: Some(entry.singular_name.clone()),
+        verbs: entry.verbs.clone(),
+        short_names: entry.short_names.clone(),
+        categories: entry.categories.clone(),
+        response_kind: kind(entry),
+        ..bare(&entry.name, entry)
+    };
+    let all = LegacyList::from_tree(document).resources;
+    let main = all.iter().filter(|entry| !entry.name.is_empty() && !entry.name.contains('/'));
+    let mut found: Vec<Entry> = main.map(whole).collect();
+    for entry in &all {
+        let Some((parent, name)) = entry.name.split_once('/') else { continue };
+        let at = found.iter().position(|known| known.resource.as_deref() == Some(parent));
         let at = at.unwrap_or_else(|| {
-            found.push(json!({
-                "resource": parent, "scope": scope(entry), "verbs": [],
-                "responseKind": {"group": "", "version": "", "kind": ""},
-            }));
+            found.push(bare(parent, entry));
             found.len() - 1
         });
-        if let (Some(new), Some(resource)) = (fields(&subresource, "subresource", &[]), found.get_mut(at)) {
-            match resource.get_mut("subresources").and_then(Value::as_array_mut) {
-                Some(list) => list.push(Value::Object(new)),
-                None => resource["subresources"] = json!([new]),
-            }
-        }
+        let mut subresources = std::mem::take(&mut found[at].subresources).into_vec();
+        subresources.push(Subresource {
+            subresource: Some(name.to_owned()),
+            verbs: entry.verbs.clone(),
+            response_kind: kind(entry),
+            ..Subresource::default()
+        });
+        found[at].subresources = subresources.into();
     }
     found
 }
@@ -118,6 +159,7 @@ pub(super) fn legacy_resources(document: &Value, version: &GroupVersion) -> Vec<
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::json;
 
     fn version() -> GroupVersion {
         GroupVersion::new("wardle.example.com", "v1alpha1")
@@ -144,6 +186,7 @@ mod tests {
         assert!(is_aggregated(&aggregated) && !is_aggregated(&legacy));
         let found = resources(&aggregated, &version());
         assert_eq!(found, legacy_resources(&legacy, &version()));
+        let found = json!(found);
         assert_eq!(found[0]["subresources"][0]["responseKind"], scale);
         assert_eq!(found[0].get("unknown"), None);
     }
@@ -161,13 +204,14 @@ mod tests {
         let legacy = json!({"resources": [7, {}, {"name": "a/b"}, {"name": ""}]});
         let found = legacy_resources(&legacy, &version());
         assert_eq!(found.len(), 1);
+        let found = json!(found);
         assert_eq!(
             (&found[0]["resource"], &found[0]["subresources"][0]["subresource"]),
             (&json!("a"), &json!("b"))
         );
         let incomplete = json!({"items": [{"metadata": {"name": "wardle.example.com"}, "versions": [
             {"version": "v1alpha1", "resources": [{"resource": "a", "verbs": "all"}]}]}]});
-        let found = resources(&incomplete, &version());
+        let found = json!(resources(&incomplete, &version()));
         assert_eq!((&found[0]["verbs"], &found[0]["responseKind"]["kind"]), (&json!([]), &json!("")));
     }
 }

@@ -2,7 +2,7 @@
 //! its own, so a server that does not answer delays no other.
 
 use super::connection::{Connections, OwnRequest, decode};
-use super::discovery::{is_aggregated, legacy_resources, resources, text};
+use super::discovery::{is_aggregated, legacy_resources, openapi_urls, resources};
 use super::peers::{OpenApi3, VersionDocuments};
 use super::registration::{Backend, Registration};
 use super::{Aggregator, openapi, swagger};
@@ -94,11 +94,10 @@ async fn read_discovery(
 
 /// The URL of a version's document in an index of OpenAPI 3 documents.
 fn document_url(index: &Value, path: &str) -> OpenApi3 {
-    let entry = index.get("paths").and_then(|paths| paths.get(path));
-    let url = entry.map(|entry| text(entry, "/serverRelativeURL")).unwrap_or_default();
+    let (_, url) = openapi_urls(index).find(|(known, _)| known == path).unwrap_or_default();
     let is_own = url.strip_prefix("/openapi/v3/").and_then(|rest| rest.strip_prefix(path));
     match is_own {
-        Some(rest) if rest.is_empty() || rest.starts_with('?') => OpenApi3::Remote(url.to_owned()),
+        Some(rest) if rest.is_empty() || rest.starts_with('?') => OpenApi3::Remote(url),
         _ => OpenApi3::Missing,
     }
 }

@@ -20,6 +20,7 @@ mod swagger;
 #[cfg(test)]
 pub(crate) mod tests;
 
+pub(crate) use discovery::openapi_urls;
 pub(crate) use forward::Route;
 pub(crate) use peers::Peers;
 pub use peers::{AggregatedResource, Discovered};

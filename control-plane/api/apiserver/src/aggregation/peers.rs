@@ -1,6 +1,6 @@
 //! What aggregated servers tell about their group versions, and how this server's own documents include it.
 
-use super::discovery::{items, text};
+use super::discovery::Entry;
 use super::swagger;
 use crate::discovery::version_order;
 use bytes::Bytes;
@@ -8,6 +8,7 @@ use http::HeaderValue;
 use serde_json::{Value, json};
 use skep_client::Collection;
 use skep_kinds::apiservice::{CUSTOM_PRIORITY, priority};
+use skep_object::json::{list, text};
 use skep_object::{GroupVersion, GroupVersionKind};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,7 +33,7 @@ pub(crate) enum OpenApi3 {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct VersionDocuments {
     /// Its resources, as entries of aggregated discovery.
-    pub(super) resources: Vec<Value>,
+    pub(super) resources: Vec<Entry>,
     /// Whether they were read at the last attempt.
     pub(super) is_current: bool,
     pub(super) discovery_tag: Option<HeaderValue>,
@@ -201,7 +202,7 @@ impl Peers {
         }
         groups.sort_by_cached_key(|group| {
             let name = text(group, form.name);
-            let versions = items(group, "/versions");
+            let versions = list(group, "/versions").iter();
             let priority = versions.map(|listed| self.priorities(name, text(listed, "/version")).0).max();
             (Reverse(priority), name.to_owned())
         });
@@ -243,7 +244,7 @@ impl Peers {
         let (mut found, mut known) = (Vec::new(), BTreeSet::new());
         for (version, documents) in versions {
             for entry in &documents.resources {
-                let name = text(entry, "/resource");
+                let name = entry.resource.as_deref().unwrap_or_default();
                 if !known.insert((&version.group, name)) {
                     continue;
                 }
@@ -256,10 +257,10 @@ impl Peers {
                     kind: GroupVersionKind::new(
                         version.group.clone(),
                         version.version.clone(),
-                        text(entry, "/responseKind/kind").to_owned(),
+                        entry.response_kind.kind.clone(),
                     ),
-                    namespaced: text(entry, "/scope") == "Namespaced",
-                    verbs: items(entry, "/verbs").filter_map(Value::as_str).map(str::to_owned).collect(),
+                    namespaced: entry.scope.as_deref() == Some("Namespaced"),
+                    verbs: entry.verbs.to_vec(),
                 });
             }
         }
@@ -278,13 +279,14 @@ fn set_preferred(group: &mut Value) {
 mod tests {
     use super::*;
     use crate::discovery;
+    use skep_views::FromTree as _;
 
     fn documents(names: &[&str]) -> Arc<VersionDocuments> {
         let entry = |name: &&str| {
             json!({"resource": name, "scope": "Namespaced", "verbs": ["list", "watch", "delete"],
                 "responseKind": {"group": "g", "version": "v", "kind": "K"}})
         };
-        let resources = names.iter().map(entry).collect();
+        let resources = names.iter().map(|name| Entry::from_tree(&entry(name))).collect();
         Arc::new(VersionDocuments { resources, is_current: true, ..VersionDocuments::default() })
     }
 

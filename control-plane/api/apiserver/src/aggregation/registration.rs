@@ -1,14 +1,39 @@
 //! The APIServices, indexed by group and version.
 
 use crate::aggregation::apiservices::{GROUP, RESOURCE};
-use serde_json::Value;
 use skep_object::{GroupVersion, Object};
 use skep_registry::cache::Index;
+use skep_views::{Condition, ConditionStatus, View as _, views};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Default port of a Service.
 const PORT: u16 = 443;
+
+views! {
+    struct ApiService: View {
+        spec: Option<Spec> = "spec",
+        conditions: Box<[Condition]> = "status" / "conditions",
+    }
+
+    /// The spec of an APIService.
+    pub(super) struct Spec {
+        group: String = "group",
+        version: String = "version",
+        group_priority: i64 = "groupPriorityMinimum",
+        version_priority: i64 = "versionPriority",
+        service: Option<ServiceReference> = "service",
+        bundle: String = "caBundle",
+        skips_verification: bool = "insecureSkipTLSVerify",
+    }
+
+    /// The Service that an APIService refers to.
+    pub(super) struct ServiceReference {
+        namespace: String = "namespace",
+        name: String = "name",
+        port: Option<u16> = "port",
+    }
+}
 
 /// The Service of an aggregated server, and how its certificate is verified.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -24,18 +49,10 @@ pub(crate) struct Backend {
 
 impl Backend {
     /// The server that an APIService refers to; none if this server serves the version.
-    pub(crate) fn read(spec: &Value) -> Option<Self> {
-        let service = spec.get("service").filter(|service| service.is_object())?;
-        let text =
-            |tree: &Value, key: &str| tree.get(key).and_then(Value::as_str).unwrap_or_default().to_owned();
-        let port = service.get("port").and_then(Value::as_u64).and_then(|port| u16::try_from(port).ok());
-        Some(Backend {
-            namespace: text(service, "namespace"),
-            name: text(service, "name"),
-            port: port.unwrap_or(PORT),
-            bundle: text(spec, "caBundle"),
-            verified: spec.get("insecureSkipTLSVerify") != Some(&Value::Bool(true)),
-        })
+    pub(super) fn read(spec: Spec) -> Option<Self> {
+        let ServiceReference { namespace, name, port } = spec.service?;
+        let verified = !spec.skips_verification;
+        Some(Backend { namespace, name, port: port.unwrap_or(PORT), bundle: spec.bundle, verified })
     }
 
     /// The name that the certificate must have.
@@ -56,22 +73,16 @@ pub(crate) struct Registration {
     pub(crate) is_available: bool,
 }
 
-fn group_version(spec: &Value) -> GroupVersion {
-    let text = |key: &str| spec.get(key).and_then(Value::as_str).unwrap_or_default().to_owned();
-    GroupVersion::new(text("group"), text("version"))
-}
-
 impl Registration {
-    fn read(object: &Value) -> Option<Self> {
-        let spec = object.get("spec")?;
-        let number = |key: &str| spec.get(key).and_then(Value::as_i64).unwrap_or_default();
-        let condition =
-            skep_object::conditions::find(object, "Available").and_then(|condition| condition.get("status"));
+    /// Reads an APIService; none if it has no spec.
+    pub(super) fn read(object: &Object) -> Option<Self> {
+        let ApiService { spec, conditions } = ApiService::decode(object);
+        let (spec, available) = (spec?, conditions.iter().find(|condition| condition.kind == "Available"));
         Some(Registration {
-            version: group_version(spec),
-            priorities: (number("groupPriorityMinimum"), number("versionPriority")),
+            version: GroupVersion::new(spec.group.clone(), spec.version.clone()),
+            priorities: (spec.group_priority, spec.version_priority),
             backend: Backend::read(spec).map(Arc::new),
-            is_available: condition.and_then(Value::as_str) == Some("True"),
+            is_available: available.is_some_and(|condition| condition.status == ConditionStatus::True),
         })
     }
 }
@@ -101,7 +112,7 @@ impl Index for Registrations {
     const RESOURCES: &'static [(&'static str, &'static str, ())] = &[(GROUP, RESOURCE, ())];
 
     fn put(&mut self, _kind: (), object: &Object) {
-        let Some(new) = Registration::read(&object.value()) else { return };
+        let Some(new) = Registration::read(object) else { return };
         if new.version.group != GROUP {
             let versions = self.groups.entry(new.version.group.to_string()).or_default();
             versions.insert(new.version.version.to_string(), Arc::new(new));
@@ -109,8 +120,7 @@ impl Index for Registrations {
     }
 
     fn remove(&mut self, _kind: (), object: &Object) {
-        let tree = object.value();
-        let Some(gone) = tree.get("spec").map(group_version) else { return };
+        let Some(Registration { version: gone, .. }) = Registration::read(object) else { return };
         let Some(versions) = self.groups.get_mut(&*gone.group) else { return };
         versions.remove(&*gone.version);
         if versions.is_empty() {
@@ -122,7 +132,7 @@ impl Index for Registrations {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     fn object(group: &str, spec: Value, available: &str) -> Object {
         let mut tree = json!({

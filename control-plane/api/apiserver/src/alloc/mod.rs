@@ -10,7 +10,7 @@ mod tests;
 
 pub use plan::{Claim, Plan, plan};
 pub use ports::PortRange;
-pub use range::{CidrError, Pools, Ranges, ServiceRange};
+pub use range::{CidrError, Pools, Ranges, ServiceCidr, ServiceRange};
 
 use bytes::Bytes;
 use serde_json::{Value, json};
@@ -21,6 +21,7 @@ use skep_registry::cache::Caches;
 use skep_registry::hooks::{TxnExtras, TxnHook, WriteRequest};
 use skep_registry::registry::meta;
 use skep_store::{Compare, Op};
+use skep_views::View as _;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -39,7 +40,7 @@ impl Services {
 
     fn pools(&self) -> Pools {
         let objects = self.caches.peek_all(&GroupResource::new("networking.k8s.io", "servicecidrs"), None);
-        let objects: Vec<Value> = objects.iter().map(|object| object.value()).collect();
+        let objects: Vec<_> = objects.iter().map(|object| ServiceCidr::decode(object)).collect();
         Pools::new(&self.ranges, &objects)
     }
 }

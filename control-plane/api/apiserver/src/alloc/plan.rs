@@ -5,7 +5,7 @@ use super::{Pools, ServiceRange};
 use serde_json::{Value, json};
 use skep_kinds::service::families;
 use skep_object::FieldError;
-use skep_object::json::text as text_of;
+use skep_views::{FromTree as _, Text, views};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
@@ -27,69 +27,67 @@ pub struct Plan {
     pub release: Vec<Claim>,
 }
 
-fn text<'a>(service: &'a Value, key: &str) -> &'a str {
-    service.get("spec").map(|spec| text_of(spec, key)).unwrap_or_default()
-}
+views! {
+    struct Service {
+        spec: Spec = "spec",
+    }
 
-fn ports(service: &Value) -> &[Value] {
-    service.pointer("/spec/ports").and_then(Value::as_array).map_or(&[], Vec::as_slice)
-}
+    struct Spec {
+        /// Empty for `ClusterIP`.
+        kind: Text = "type",
+        cluster_ip: String = "clusterIP",
+        cluster_ips: Box<[String]> = "clusterIPs",
+        families: Box<[String]> = "ipFamilies",
+        ports: Box<[Port]> = "ports",
+        allocates_ports: Option<bool> = "allocateLoadBalancerNodePorts",
+        external_policy: Text = "externalTrafficPolicy",
+        health_port: i64 = "healthCheckNodePort",
+    }
 
-fn number(tree: &Value, key: &str) -> i64 {
-    tree.get(key).and_then(Value::as_i64).unwrap_or(0)
-}
-
-fn kind(service: &Value) -> &str {
-    match text(service, "type") {
-        "" => "ClusterIP",
-        other => other,
+    struct Port {
+        protocol: Text = "protocol",
+        port: i64 = "port",
+        node_port: i64 = "nodePort",
     }
 }
 
-fn needs_ip(service: &Value) -> bool {
-    kind(service) != "ExternalName"
-}
+impl Spec {
+    fn of(service: &Value) -> Self {
+        Service::from_tree(service).spec
+    }
 
-fn may_have_ports(service: &Value) -> bool {
-    matches!(kind(service), "NodePort" | "LoadBalancer")
-}
+    fn needs_ip(&self) -> bool {
+        self.kind != "ExternalName"
+    }
 
-fn needs_ports(service: &Value) -> bool {
-    match kind(service) {
-        "NodePort" => true,
-        "LoadBalancer" => {
-            service.pointer("/spec/allocateLoadBalancerNodePorts").and_then(Value::as_bool).unwrap_or(true)
+    fn may_have_ports(&self) -> bool {
+        matches!(&*self.kind, "NodePort" | "LoadBalancer")
+    }
+
+    fn needs_ports(&self) -> bool {
+        self.kind == "NodePort" || (self.kind == "LoadBalancer" && self.allocates_ports != Some(false))
+    }
+
+    fn needs_health_port(&self) -> bool {
+        self.kind == "LoadBalancer" && self.external_policy == "Local"
+    }
+
+    /// The ClusterIPs, which may be `None`; empty for an ExternalName.
+    fn addresses(&self) -> &[String] {
+        match &*self.cluster_ips {
+            _ if !self.needs_ip() => &[],
+            // Services stored before `clusterIPs` existed have only `clusterIP`.
+            [] if !self.cluster_ip.is_empty() => std::slice::from_ref(&self.cluster_ip),
+            all => all,
         }
-        _ => false,
-    }
-}
-
-fn needs_health_port(service: &Value) -> bool {
-    kind(service) == "LoadBalancer" && text(service, "externalTrafficPolicy") == "Local"
-}
-
-/// The ClusterIPs of a Service, which may be `None`; empty for an ExternalName.
-fn addresses_of(service: &Value) -> Vec<&str> {
-    if !needs_ip(service) {
-        return Vec::new();
-    }
-    let list = service.pointer("/spec/clusterIPs").and_then(Value::as_array);
-    let ips: Vec<&str> = list.into_iter().flatten().filter_map(Value::as_str).collect();
-    // Services stored before `clusterIPs` existed have only `clusterIP`.
-    if ips.is_empty() {
-        Some(text(service, "clusterIP")).filter(|ip| !ip.is_empty()).into_iter().collect()
-    } else {
-        ips
     }
 }
 
 /// The allocations of a stored Service.
 pub(super) fn allocations_of(service: &Value) -> Vec<Claim> {
-    let mut all = BTreeSet::new();
-    all.extend(addresses_of(service).into_iter().filter_map(|ip| ip.parse().ok().map(Claim::Ip)));
-    let spec = service.get("spec").unwrap_or(&Value::Null);
-    let numbers = ports(service).iter().map(|p| number(p, "nodePort"));
-    let numbers = numbers.chain([number(spec, "healthCheckNodePort")]);
+    let (spec, mut all) = (Spec::of(service), BTreeSet::new());
+    all.extend(spec.addresses().iter().filter_map(|ip| ip.parse().ok().map(Claim::Ip)));
+    let numbers = spec.ports.iter().map(|port| port.node_port).chain([spec.health_port]);
     all.extend(numbers.filter_map(|p| u16::try_from(p).ok()).filter(|p| *p > 0).map(Claim::Port));
     all.into_iter().collect()
 }
@@ -119,10 +117,6 @@ pub fn plan(
         claim: search.now.difference(&had).cloned().collect(),
         release: had.difference(&search.now).cloned().collect(),
     })
-}
-
-fn port_list(service: &mut Value) -> &mut [Value] {
-    service.pointer_mut("/spec/ports").and_then(Value::as_array_mut).map_or(&mut [], Vec::as_mut_slice)
 }
 
 struct Search<'a> {
@@ -168,7 +162,7 @@ fn addresses(
     search: &mut Search<'_>,
     errors: &mut Vec<FieldError>,
 ) {
-    if !needs_ip(new) {
+    if !Spec::of(new).needs_ip() {
         return;
     }
     let wrong = families(new, old, &pools.families);
@@ -176,16 +170,14 @@ fn addresses(
         errors.extend(wrong);
         return;
     }
-    let was: Vec<String> = old.map(addresses_of).unwrap_or_default().into_iter().map(str::to_owned).collect();
-    let mut ips: Vec<String> = addresses_of(new).into_iter().map(str::to_owned).collect();
+    // `families` has changed the spec.
+    let (spec, old) = (Spec::of(new), old.map(Spec::of).unwrap_or_default());
+    let (was, mut ips) = (old.addresses(), spec.addresses().to_vec());
     // Headless Services get no address; validation checks updates that change this.
     if ips.first().is_some_and(|ip| ip == "None") || was.first().is_some_and(|ip| ip == "None") {
         return;
     }
-    let list = new.pointer("/spec/ipFamilies").and_then(Value::as_array);
-    let families: Vec<String> =
-        list.into_iter().flatten().filter_map(Value::as_str).map(str::to_owned).collect();
-    for (i, family) in families.iter().enumerate() {
+    for (i, family) in spec.families.iter().enumerate() {
         if ips.len() <= i {
             ips.push(String::new());
         }
@@ -273,29 +265,26 @@ fn node_port_numbers(
     search: &mut Search<'_>,
     errors: &mut Vec<FieldError>,
 ) {
+    let spec = Spec::of(new);
     // Validation rejects node ports of other types.
-    if !may_have_ports(new) {
+    if !spec.may_have_ports() {
         return;
     }
-    let needed = needs_ports(new);
     // Ports of one number and several protocols share a node port.
     let mut by_port: Vec<(i64, i64)> = Vec::new();
-    for i in 0..ports(new).len() {
-        let port = &ports(new)[i];
-        let (port, mut explicit) = (number(port, "port"), number(port, "nodePort"));
+    for (i, &Port { port, node_port: mut explicit, .. }) in spec.ports.iter().enumerate() {
         if explicit == 0 {
-            if !needed {
+            if !spec.needs_ports() {
                 continue;
             }
-            let requested =
-                ports(new).iter().filter(|p| number(p, "port") == port).map(|p| number(p, "nodePort"));
+            let requested = spec.ports.iter().filter(|p| p.port == port).map(|p| p.node_port);
             let shared = by_port.iter().find(|(p, _)| *p == port).map(|(_, n)| *n);
             explicit = shared.or_else(|| requested.into_iter().find(|n| *n != 0)).unwrap_or(0);
         }
         match node_port(explicit, range, search) {
             Ok(given) => {
                 by_port.push((port, given.into()));
-                port_list(new)[i]["nodePort"] = given.into();
+                new["spec"]["ports"][i]["nodePort"] = given.into();
                 search.now.insert(Claim::Port(given));
             }
             Err(why) => {
@@ -304,10 +293,10 @@ fn node_port_numbers(
             }
         }
     }
-    if !needs_health_port(new) {
+    if !spec.needs_health_port() {
         return;
     }
-    let explicit = number(&new["spec"], "healthCheckNodePort");
+    let explicit = spec.health_port;
     let given =
         node_port(explicit, range, search).and_then(|port| match search.now.contains(&Claim::Port(port)) {
             true => Err("provided port is already allocated".into()),
@@ -324,8 +313,8 @@ fn node_port_numbers(
 
 /// A node port that is used twice with the same protocol, formatted as in upstream's message.
 pub(super) fn duplicate_node_port(service: &Value) -> Option<String> {
-    let mut seen = BTreeSet::new();
-    let each = ports(service).iter().map(|port| (text_of(port, "protocol"), number(port, "nodePort")));
-    let mut given = each.filter(|(_, port)| *port != 0 && may_have_ports(service));
+    let (spec, mut seen) = (Spec::of(service), BTreeSet::new());
+    let each = spec.ports.iter().map(|port| (&port.protocol, port.node_port));
+    let mut given = each.filter(|(_, port)| *port != 0 && spec.may_have_ports());
     given.find(|port| !seen.insert(*port)).map(|(protocol, port)| format!("{{{protocol} {port}}}"))
 }

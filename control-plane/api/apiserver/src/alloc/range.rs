@@ -1,7 +1,7 @@
 //! The CIDRs of ClusterIPs.
 
-use serde_json::Value;
 use skep_base::cidr::{self, IpNet};
+use skep_views::{Condition, ConditionStatus, Text, views};
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
@@ -116,22 +116,28 @@ pub struct Pools {
     cidrs: Vec<ServiceRange>,
 }
 
-/// Whether new addresses may come from a ServiceCIDR. One without a condition is ready, since its controller may not run.
-fn is_ready(object: &Value) -> bool {
-    let conditions = object.pointer("/status/conditions").and_then(Value::as_array);
-    let ready = conditions.into_iter().flatten().find(|condition| condition["type"] == "Ready");
-    object.pointer("/metadata/deletionTimestamp").is_none_or(Value::is_null)
-        && ready.is_none_or(|condition| condition["status"] == "True")
+views! {
+    /// A ServiceCIDR.
+    pub struct ServiceCidr: View {
+        deleted: Option<Text> = "metadata" / "deletionTimestamp",
+        cidrs: Box<[Text]> = "spec" / "cidrs",
+        conditions: Box<[Condition]> = "status" / "conditions",
+    }
 }
 
-fn cidrs(object: &Value) -> impl Iterator<Item = ServiceRange> + '_ {
-    let list = object.pointer("/spec/cidrs").and_then(Value::as_array);
-    list.into_iter().flatten().filter_map(|cidr| ServiceRange::parse(cidr.as_str()?, 1..=30, 64..=127))
+/// Whether new addresses may come from a ServiceCIDR. One without a condition is ready, since its controller may not run.
+fn is_ready(object: &ServiceCidr) -> bool {
+    let ready = object.conditions.iter().find(|condition| condition.kind == "Ready");
+    object.deleted.is_none() && ready.is_none_or(|condition| condition.status == ConditionStatus::True)
+}
+
+fn cidrs(object: &ServiceCidr) -> impl Iterator<Item = ServiceRange> + '_ {
+    object.cidrs.iter().filter_map(|cidr| ServiceRange::parse(cidr, 1..=30, 64..=127))
 }
 
 impl Pools {
     /// `objects` are all ServiceCIDRs. The server's own ranges come first, unless their ServiceCIDR is being deleted.
-    pub fn new(ranges: &Ranges, objects: &[Value]) -> Self {
+    pub fn new(ranges: &Ranges, objects: &[ServiceCidr]) -> Self {
         let ready: Vec<ServiceRange> =
             objects.iter().filter(|object| is_ready(object)).flat_map(cidrs).collect();
         // The object of the server's own ranges is created after the server has started.

@@ -378,7 +378,8 @@ fn addresses_come_from_all_service_cidrs_that_are_ready() {
     let allocate = |objects: &[Value], requested: &str, taken: &dyn Fn(&Claim) -> bool| {
         let mut new = service(json!({"clusterIP": requested, "ports": [{"port": 80}]}));
         prepare(&mut new, None);
-        let planned = plan(&mut new, None, &Pools::new(&range(), objects), &PortRange::default(), 7, taken);
+        let objects: Vec<_> = objects.iter().map(skep_views::FromTree::from_tree).collect();
+        let planned = plan(&mut new, None, &Pools::new(&range(), &objects), &PortRange::default(), 7, taken);
         planned.map(|_| new["spec"]["clusterIP"].as_str().unwrap().to_owned()).ok()
     };
     let own_are_taken = |claim: &Claim| matches!(claim, Claim::Ip(ip) if range().first.contains(*ip));

@@ -8,6 +8,7 @@ use skep_client::{Client, Collection, DeleteOptions, ListOptions};
 use skep_kinds::flow::{self, AUTOUPDATE};
 use skep_object::Status;
 use skep_object::validation::same;
+use skep_views::{FromTree as _, Header};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -53,15 +54,14 @@ pub(super) async fn ensure_all(client: &Arc<dyn Client>) -> Result<(), Status> {
 
 /// Whether an object was once a default, and nobody has changed it.
 fn is_obsolete(object: &Value, defaults: &[Value]) -> bool {
-    let is_same = |default: &Value| {
-        default["kind"] == object["kind"] && default["metadata"]["name"] == object["metadata"]["name"]
-    };
-    auto_update(object) == Some(true) && !defaults.iter().any(is_same)
+    let own = Header::from_tree(object);
+    let is_same = |default: Header| default.kind == own.kind && default.metadata.name == own.metadata.name;
+    auto_update(object) == Some(true) && !defaults.iter().map(Header::from_tree).any(is_same)
 }
 
 /// The annotation that permits updates, if it has a valid value.
 fn auto_update(object: &Value) -> Option<bool> {
-    match object.pointer("/metadata/annotations")?.get(AUTOUPDATE)?.as_str()? {
+    match Header::from_tree(object).metadata.annotations.get(AUTOUPDATE)? {
         "1" | "t" | "T" | "TRUE" | "true" | "True" => Some(true),
         "0" | "f" | "F" | "FALSE" | "false" | "False" => Some(false),
         _ => None,
@@ -72,7 +72,8 @@ fn auto_update(object: &Value) -> Option<bool> {
 fn revise(mut have: Value, desired: &Value, is_mandatory: bool) -> Option<Value> {
     let annotation = auto_update(&have);
     // Without the annotation, only an object that was never changed is updated.
-    let updates = is_mandatory || annotation.unwrap_or_else(|| have["metadata"]["generation"] == 1);
+    let updates =
+        is_mandatory || annotation.unwrap_or_else(|| Header::from_tree(&have).metadata.generation == Some(1));
     let mut spec = desired["spec"].clone();
     // Administrators may change the shares of the exempt priority level.
     if let (Some(own), Some(default)) = (have.pointer("/spec/exempt"), spec.get_mut("exempt")) {

@@ -9,15 +9,16 @@ mod tests;
 pub(crate) use flow_control::maintain as maintain_flow_control;
 
 use crate::administrators;
+use crate::alloc::ServiceCidr;
 use futures::future::try_join_all;
 use futures::{TryStreamExt, stream};
 use serde_json::Value;
 use skep_auth::authz::defaults;
 use skep_client::{Client, ClientExt, Collection, DeleteOptions, ListOptions, Target, WriteOptions};
-use skep_object::json::text;
 use skep_object::{GroupResource, Status};
 use skep_registry::cache::{Caches, store_key};
 use skep_store::Store;
+use skep_views::{ConfigMap, FromTree as _, Header, Text};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -77,7 +78,7 @@ async fn restore_public_binding(client: &Arc<dyn Client>, all: &[defaults::Defau
     let bindings = Collection::of(defaults::GROUP, "v1", RESOURCE);
     let Some(discovery) = client.find(&bindings.item("", "system:discovery")).await? else { return Ok(()) };
     let public = all.iter().find(|default| {
-        default.resource == RESOURCE && default.object["metadata"]["name"] == "system:public-info-viewer"
+        default.resource == RESOURCE && name_of(&default.object) == "system:public-info-viewer"
     });
     let Some(public) = public else { return Ok(()) };
     ensure(client, &bindings, reconcile::like(public.object.clone(), &discovery.value()), |_| None).await
@@ -91,9 +92,8 @@ pub fn is_complete(caches: &Caches) -> bool {
 /// The settings that all machines of the cluster share, as far as this server knows; empty before there are any.
 pub fn settings(store: &Store) -> BTreeMap<String, String> {
     let key = store_key(&GroupResource::new("", "configmaps"), "kube-system", objects::SETTINGS);
-    let map = store.get(key.as_bytes()).and_then(|kv| serde_json::from_slice::<Value>(&kv.value).ok());
-    let data = map.and_then(|mut map| map.get_mut("data").map(Value::take));
-    data.and_then(|data| serde_json::from_value(data).ok()).unwrap_or_default()
+    let map = store.get(key.as_bytes()).and_then(|kv| serde_json::from_slice::<ConfigMap>(&kv.value).ok());
+    map.unwrap_or_default().data.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
 }
 
 /// Sets the endpoints of the `kubernetes` Service to the addresses of these servers, and removes all others. Without any, they stay.
@@ -105,8 +105,7 @@ pub(crate) async fn set_endpoints(
         return Ok(());
     }
     let endpoints = objects::endpoints(servers);
-    let name = |object: &Value| object["metadata"]["name"].as_str().unwrap_or_default().to_owned();
-    let names: BTreeSet<String> = endpoints.iter().map(|(_, object)| name(object)).collect();
+    let names: BTreeSet<Text> = endpoints.iter().map(|(_, object)| name_of(object)).collect();
     ensure_fields(client, endpoints).await?;
     let slices = Collection::of("discovery.k8s.io", "v1", "endpointslices").within("default");
     let selector = format!("{}={}", skep_object::well_known::SERVICE_NAME, objects::SERVICE);
@@ -137,8 +136,7 @@ async fn service_range(client: &Arc<dyn Client>, cidrs: &[String]) -> Result<(),
     let desired = objects::service_range(cidrs);
     ensure(client, &ranges, desired.clone(), |have| reconcile::second_range(have, &desired)).await?;
     let Some(mut have) = find(client, &ranges, &desired).await? else { return Ok(()) };
-    let has_conditions =
-        have.pointer("/status/conditions").and_then(Value::as_array).is_some_and(|c| !c.is_empty());
+    let has_conditions = !ServiceCidr::from_tree(&have).conditions.is_empty();
     let (stored, given) = (&have["spec"]["cidrs"], &desired["spec"]["cidrs"]);
     if stored != given {
         tracing::warn!(
@@ -150,15 +148,20 @@ async fn service_range(client: &Arc<dyn Client>, cidrs: &[String]) -> Result<(),
         return Ok(());
     }
     have["status"]["conditions"] = objects::range_ready(&skep_object::time::rfc3339(jiff::Timestamp::now()));
-    let target = ranges.item("", have["metadata"]["name"].as_str().unwrap_or_default()).sub("status");
+    let target = target_of(&ranges, &have).sub("status");
     match client.update(&target, have, &WriteOptions::default()).await {
         Err(status) if !status.is_conflict() => Err(status),
         _ => Ok(()),
     }
 }
 
+fn name_of(object: &Value) -> Text {
+    Header::from_tree(object).metadata.name
+}
+
 fn target_of(collection: &Collection, object: &Value) -> Target {
-    collection.item(text(object, "/metadata/namespace"), text(object, "/metadata/name"))
+    let metadata = Header::from_tree(object).metadata;
+    collection.item(&metadata.namespace, &metadata.name)
 }
 
 async fn find(

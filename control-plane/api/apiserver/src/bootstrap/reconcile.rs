@@ -1,21 +1,20 @@
 //! Reconciles existing objects with their defaults; the functions return none if nothing must change.
 
-use serde_json::Value;
+use crate::alloc::ServiceCidr;
+use serde_json::{Value, json};
 use skep_auth::authz::defaults::AUTOUPDATE;
+use skep_views::{FromTree as _, Header};
 
 fn is_auto_updated(have: &Value) -> bool {
-    have.pointer("/metadata/annotations").and_then(|a| a.get(AUTOUPDATE)).and_then(Value::as_str)
-        != Some("false")
+    Header::from_tree(have).metadata.annotations.get(AUTOUPDATE) != Some("false")
 }
 
 /// Adds the second CIDR when a cluster becomes dual-stack.
 pub(super) fn second_range(mut have: Value, desired: &Value) -> Option<Value> {
-    let list =
-        |range: &Value| range.pointer("/spec/cidrs").and_then(Value::as_array).cloned().unwrap_or_default();
-    let (old, new) = (list(&have), list(desired));
+    let (old, new) = (ServiceCidr::from_tree(&have).cidrs, ServiceCidr::from_tree(desired).cidrs);
     let becomes_dual_stack = old.len() == 1 && new.len() == 2 && old.first() == new.first();
     becomes_dual_stack.then(|| {
-        have["spec"]["cidrs"] = new.into();
+        have["spec"]["cidrs"] = json!(new);
         have
     })
 }

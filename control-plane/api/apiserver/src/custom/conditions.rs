@@ -2,8 +2,8 @@
 
 use serde_json::Value;
 use skep_api::custom::{Names, Structural, validate_structure};
-use skep_object::conditions::{Condition, all, find, set};
-use skep_registry::registry::meta::text;
+use skep_object::conditions::{Condition, all, find, is_true, set};
+use skep_views::{FromTree as _, Header, Text, TextMap, views};
 use std::collections::BTreeSet;
 
 /// Finalizer that keeps a definition until its objects are deleted.
@@ -16,16 +16,28 @@ fn condition(kind: &'static str, status: &'static str, reason: &'static str, mes
     Condition { kind, status, reason, message: message.to_owned() }
 }
 
-/// Whether a condition is true.
-pub(super) fn is_true(definition: &Value, kind: &str) -> bool {
-    find(definition, kind).is_some_and(|c| c.get("status").and_then(Value::as_str) == Some("True"))
+views! {
+    /// A definition without its schemas, which are large.
+    struct Summary {
+        annotations: TextMap = "metadata" / "annotations",
+        spec: SummarySpec = "spec",
+    }
+
+    struct SummarySpec {
+        group: Text = "group",
+        ca_bundle: String = "conversion" / "webhook" / "clientConfig" / "caBundle",
+    }
+}
+
+/// The API group of a definition.
+pub(super) fn group(definition: &Value) -> String {
+    Summary::from_tree(definition).spec.group.to_string()
 }
 
 /// Whether a definition is being deleted and waits for the deletion of its objects.
 pub(super) fn is_finalizing(definition: &Value) -> bool {
-    let finalizers = definition.pointer("/metadata/finalizers").and_then(Value::as_array);
-    !text(definition, "deletionTimestamp").is_empty()
-        && finalizers.is_some_and(|list| list.iter().any(|f| f == FINALIZER))
+    let metadata = Header::from_tree(definition).metadata;
+    metadata.deletion_timestamp.is_some() && metadata.finalizers.iter().any(|f| f == FINALIZER)
 }
 
 fn remove(definition: &mut Value, kind: &str) {
@@ -79,11 +91,7 @@ pub(super) fn accept(requested: &Names, previous: &Names, taken: &UsedNames) -> 
     if refused.is_empty() {
         accepted.short_names.clone_from(&requested.short_names);
     } else {
-        let refused: Vec<String> = refused.into_iter().collect();
-        let message = match refused.as_slice() {
-            [one] => one.clone(),
-            many => format!("[{}]", many.join(", ")),
-        };
+        let message = joined(&Vec::from_iter(refused));
         refusal = Some(condition("NamesAccepted", "False", "ShortNamesConflict", &message));
     }
     let mut resolve = |requested: &String, previous: &mut String, reason: &'static str| {
@@ -100,6 +108,14 @@ pub(super) fn accept(requested: &Names, previous: &Names, taken: &UsedNames) -> 
     (accepted, refusal.unwrap_or_else(good))
 }
 
+/// One message, or several in brackets.
+fn joined(messages: &[String]) -> String {
+    match messages {
+        [one] => one.clone(),
+        many => format!("[{}]", many.join(", ")),
+    }
+}
+
 fn in_use(name: &str) -> String {
     format!("{name:?} is already in use")
 }
@@ -114,15 +130,11 @@ fn is_protected(group: &str) -> bool {
 /// The API approval condition of a definition in a protected group.
 fn approval(definition: &Value) -> Option<Condition> {
     const KIND: &str = "KubernetesAPIApprovalPolicyConformant";
-    let group = definition.pointer("/spec/group").and_then(Value::as_str).unwrap_or_default();
-    if !is_protected(group) {
+    let Summary { annotations, spec } = Summary::from_tree(definition);
+    if !is_protected(&spec.group) {
         return None;
     }
-    let annotation = definition
-        .pointer("/metadata/annotations")
-        .and_then(|a| a.get(APPROVED))
-        .and_then(Value::as_str)
-        .unwrap_or_default();
+    let annotation = annotations.get(APPROVED).unwrap_or_default();
     let is_url = annotation.parse::<http::Uri>().is_ok_and(|u| u.scheme().is_some() && u.host().is_some());
     let must = format!("protected groups must have approval annotation {APPROVED:?}");
     Some(if annotation.is_empty() {
@@ -162,22 +174,14 @@ fn non_structural(definition: &Value) -> Option<Condition> {
             }
         }
     }
-    let message = match errors.as_slice() {
-        [] => return None,
-        [one] => one.clone(),
-        many => format!("[{}]", many.join(", ")),
-    };
-    Some(condition(KIND, "True", "Violations", &message))
+    (!errors.is_empty()).then(|| condition(KIND, "True", "Violations", &joined(&errors)))
 }
 
 /// Whether the CA bundle of the conversion webhook is invalid.
 fn has_bad_authority(definition: &Value) -> bool {
     use base64::Engine;
     use rustls_pki_types::pem::PemObject;
-    let bundle = definition
-        .pointer("/spec/conversion/webhook/clientConfig/caBundle")
-        .and_then(Value::as_str)
-        .unwrap_or_default();
+    let bundle = Summary::from_tree(definition).spec.ca_bundle;
     let Ok(pem) = base64::engine::general_purpose::STANDARD.decode(bundle) else { return true };
     if pem.is_empty() {
         return false;

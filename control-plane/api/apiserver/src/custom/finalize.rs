@@ -1,17 +1,18 @@
 //! Finalization of a CustomResourceDefinition: deletes its objects, then removes the finalizer.
 
-use super::conditions::{self, Cleanup, FINALIZER, is_true};
+use super::conditions::{self, Cleanup, FINALIZER};
 use super::{CustomResources, collection};
 use crate::server::ApiServer;
-use serde_json::{Value, json};
+use serde_json::json;
 use skep_api::Resource;
 use skep_client::{Client, DeleteOptions, Patch, WriteOptions};
 use skep_object::Status;
-use skep_object::conditions::changed;
+use skep_object::conditions::{changed, is_true};
 use skep_registry::hooks::Origin;
 use skep_registry::registry::Call;
 use skep_registry::request::UserInfo;
 use skep_store::Term;
+use skep_views::{Header, View as _};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -117,9 +118,8 @@ impl Finalizer {
     async fn remove_finalizer(&self, name: &str) -> Result<bool, Status> {
         let target = collection().object(name);
         let definition = self.client.get(&target).await?;
-        let tree = definition.value();
-        let finalizers = tree.pointer("/metadata/finalizers").and_then(Value::as_array);
-        let remaining: Vec<&Value> = finalizers.into_iter().flatten().filter(|f| *f != FINALIZER).collect();
+        let finalizers = Header::decode(&definition).metadata.finalizers;
+        let remaining: Vec<_> = finalizers.iter().filter(|f| **f != FINALIZER).collect();
         let patch = Patch::Merge(json!({"metadata": {
             "finalizers": remaining, "uid": &*definition.meta().uid, "resourceVersion": definition.revision().to_string(),
         }}));

@@ -49,8 +49,7 @@ struct DefinitionVersion {
 
 impl DefinitionVersion {
     fn read(object: Arc<Object>, tree: &Value) -> Self {
-        let group = tree.pointer("/spec/group").and_then(Value::as_str).unwrap_or_default().to_owned();
-        DefinitionVersion { object, group, names: conditions::accepted_names(tree) }
+        DefinitionVersion { object, group: conditions::group(tree), names: conditions::accepted_names(tree) }
     }
 }
 

@@ -2,8 +2,34 @@
 
 use serde_json::{Map, Value, json};
 use skep_object::GroupVersionKind;
+use skep_views::{FromTree as _, Text, views};
 
 const GROUP: &str = "apiextensions.k8s.io";
+
+views! {
+    /// What identifies a review or an object. Lists have many objects, so their labels and annotations are not copied.
+    struct Identity {
+        api_version: Text = "apiVersion",
+        kind: Text = "kind",
+        metadata: Names = "metadata",
+    }
+
+    struct Names {
+        name: Text = "name",
+        namespace: Text = "namespace",
+        uid: Text = "uid",
+    }
+
+    struct Response {
+        uid: Text = "uid",
+        result: Outcome = "result",
+    }
+
+    struct Outcome {
+        status: Text = "status",
+        message: String = "message",
+    }
+}
 
 /// Builds the request.
 pub(super) fn request(version: &str, uid: &str, objects: &[Value], desired: &str) -> Value {
@@ -22,28 +48,27 @@ pub(super) fn read(
     gvk: &GroupVersionKind,
 ) -> Result<Vec<Value>, String> {
     let failed = |why: String| format!("conversion webhook for {gvk} failed: {why}");
-    let text = |tree: &Value, key: &str| tree.get(key).and_then(Value::as_str).unwrap_or_default().to_owned();
+    let Identity { api_version, kind, .. } = Identity::from_tree(answer);
     // Upstream checks kind and UID only in `v1`.
     let strict = version == "v1";
     let expected_gvk = format!("{GROUP}/{version}, Kind=ConversionReview");
-    let got = format!("{}, Kind={}", text(answer, "apiVersion"), text(answer, "kind"));
+    let got = format!("{api_version}, Kind={kind}");
     if strict && got != expected_gvk {
         return Err(failed(format!("expected webhook response of {expected_gvk}, got {got}")));
     }
     let response = answer.get("response").filter(|r| !r.is_null());
     let response = response.ok_or_else(|| failed("no response provided".into()))?;
-    if strict && text(response, "uid") != uid {
-        let got = text(response, "uid");
+    let Response { uid: got, result: Outcome { status, message } } = Response::from_tree(response);
+    if strict && got != uid {
         return Err(failed(format!("expected response.uid={uid:?}, got {got:?}")));
     }
-    let result = response.get("result").unwrap_or(&Value::Null);
-    if text(result, "status") != "Success" {
-        let message = text(result, "message");
+    if status != "Success" {
         return Err(failed(match message.is_empty() {
             false => message,
-            true => format!("response.result.status was '{}', not 'Success'", text(result, "status")),
+            true => format!("response.result.status was '{status}', not 'Success'"),
         }));
     }
+    // A view would skip elements that are no objects, and then count wrongly.
     let converted = response.get("convertedObjects").and_then(Value::as_array).cloned().unwrap_or_default();
     if converted.len() != objects {
         let got = converted.len();
@@ -64,18 +89,19 @@ pub(super) fn accept(
     let invalid = |why: String| {
         format!("conversion webhook for {gvk} returned invalid converted object at index {at}: {why}")
     };
-    let text = |tree: &Value, key: &str| tree.get(key).and_then(Value::as_str).unwrap_or_default().to_owned();
-    let meta = |tree: &Value, key: &str| tree.get("metadata").map(|m| text(m, key)).unwrap_or_default();
-    let got = text(&converted, "apiVersion");
+    let (old, new) = (Identity::from_tree(original), Identity::from_tree(&converted));
+    let got = new.api_version;
     if got != desired {
         return Err(invalid(format!("invalid groupVersion (expected {desired}, received {got})")));
     }
-    let (kind, got) = (text(original, "kind"), text(&converted, "kind"));
+    let (kind, got) = (old.kind, new.kind);
     if got != kind {
         return Err(invalid(format!("invalid kind (expected {kind}, received {got})")));
     }
-    for (key, name) in [("name", "name"), ("namespace", "namespace"), ("uid", "UID")] {
-        let (had, has) = (meta(original, key), meta(&converted, key));
+    let (old, new) = (old.metadata, new.metadata);
+    for (name, had, has) in
+        [("name", old.name, new.name), ("namespace", old.namespace, new.namespace), ("UID", old.uid, new.uid)]
+    {
         if had != has {
             return Err(invalid(format!("must have the same {name}: {had} != {has}")));
         }

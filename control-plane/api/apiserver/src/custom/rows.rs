@@ -1,6 +1,5 @@
 //! Builds the rows of a CustomResourceDefinition in the resource table.
 
-use super::conditions::is_true;
 use super::convert::{ConversionStrategy, VersionConverter, Versions};
 use bytes::Bytes;
 use serde_json::Value;
@@ -8,6 +7,7 @@ use skep_api::custom::{Compilation, Conversion, CustomStrategy, Definition, Lazy
 use skep_api::resource::{CustomRow, Stored};
 use skep_api::{Resource, SchemaRef, Subresource};
 use skep_dial::webhook::{Target, Webhooks};
+use skep_object::conditions::is_true;
 use skep_object::{GroupResource, GroupVersionKind};
 use std::collections::HashMap;
 use std::sync::Arc;

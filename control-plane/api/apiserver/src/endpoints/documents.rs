@@ -1,12 +1,12 @@
 //! Cache of OpenAPI and aggregated discovery documents, which are generated on first request after a change of the resource
 //! table or of the documents of aggregated servers, and kept compressed. OpenAPI documents are dropped after a while.
 
-use crate::aggregation::Peers;
+use crate::aggregation::{Peers, openapi_urls};
 use crate::discovery;
 use crate::http::document::Document;
 use bytes::Bytes;
 use parking_lot::Mutex;
-use serde_json::{Value, json};
+use serde_json::json;
 use skep_api::openapi::{self, gnostic};
 use skep_api::schema::Schemas;
 use skep_api::{Resource, ResourceTable, protobuf};
@@ -59,10 +59,7 @@ fn rows<'a>(table: &'a ResourceTable, peers: &Peers) -> Vec<&'a Resource> {
 }
 
 fn urls(table: &ResourceTable, peers: &Peers) -> Urls {
-    let tree = openapi::v3_index(&rows(table, peers));
-    let paths = tree.get("paths").and_then(Value::as_object);
-    let url = |entry: &Value| Some(entry.get("serverRelativeURL")?.as_str()?.to_owned());
-    paths.into_iter().flatten().filter_map(|(path, entry)| Some((path.clone(), url(entry)?))).collect()
+    openapi_urls(&openapi::v3_index(&rows(table, peers))).collect()
 }
 
 /// Generates a document; none if the group version is not served.

@@ -6,18 +6,25 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 use skep_client::{Client, Collection, Informer, Patch, WriteOptions};
 use skep_object::conditions::{Condition, find};
-use skep_object::json::text;
+use skep_views::{FromTree as _, Text, views};
 use std::sync::Arc;
 
 /// Field manager of the condition.
 const MANAGER: &str = "api-priority-and-fairness-config-consumer-v1";
 const DANGLING: &str = "Dangling";
 
+views! {
+    struct FlowSchema {
+        name: Text = "metadata" / "name",
+        level: Text = "spec" / "priorityLevelConfiguration" / "name",
+    }
+}
+
 /// The apply configuration for a FlowSchema; none if its condition is up to date. `exists` looks up a priority level.
 fn dangling_condition(schema: &Value, exists: impl Fn(&str) -> bool, now: Timestamp) -> Option<Value> {
-    let level = text(schema, "/spec/priorityLevelConfiguration/name");
+    let FlowSchema { name, level } = FlowSchema::from_tree(schema);
     let names = format!("This FlowSchema references the PriorityLevelConfiguration object named {level:?}");
-    let (status, reason, message) = match exists(level) {
+    let (status, reason, message) = match exists(&level) {
         true => ("False", "Found", format!("{names} and it exists")),
         false => ("True", "NotFound", format!("{names} but there is no such object")),
     };
@@ -28,7 +35,7 @@ fn dangling_condition(schema: &Value, exists: impl Fn(&str) -> bool, now: Timest
     )?;
     Some(json!({
         "apiVersion": format!("{GROUP}/v1"), "kind": "FlowSchema",
-        "metadata": {"name": text(schema, "/metadata/name")},
+        "metadata": {"name": name},
         "status": {"conditions": [find(&changed, DANGLING)]},
     }))
 }

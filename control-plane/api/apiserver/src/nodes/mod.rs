@@ -10,6 +10,7 @@ mod reach;
 mod tests;
 
 use crate::gate::{AuthorizedRequest, Handler, Handlers};
+use crate::proxy::find;
 use bytes::Bytes;
 use http::header::{CONTENT_TYPE, HOST};
 use http::{Request, Response, StatusCode, Uri};
@@ -89,14 +90,8 @@ struct Nodes {
 }
 
 impl Nodes {
-    async fn find(&self, resource: &str, namespace: &str, name: &str) -> Result<Value, Status> {
-        let row = self.caches.row("", "v1", resource).ok_or_else(Status::unknown_path)?;
-        let found = self.caches.expected(&row, namespace, name).await?;
-        found.map(|o| o.value()).ok_or_else(|| Status::not_found(&row.group_resource(), name))
-    }
-
     async fn agent_of(&self, node: &str) -> Result<Target, Status> {
-        agent(&self.find("nodes", "", node).await?)
+        agent(&find(&self.caches, "nodes", "", node).await?)
     }
 }
 
@@ -114,7 +109,7 @@ impl Handler for PodHandler {
             crate::proxy::reject_dry_run(&authorized.request)?;
             self.authorize_create(&authorized.user, info).await?;
         }
-        let pod = self.nodes.find("pods", &info.namespace, &info.name).await?;
+        let pod: options::Pod = find(&self.nodes.caches, "pods", &info.namespace, &info.name).await?;
         let mut path = format!("/{}/{}/{}", self.kind.path(), info.namespace, info.name);
         if self.kind != Kind::PortForward {
             let container =

@@ -1,20 +1,35 @@
 //! Resolves container and node of a request, and converts its options for the agent.
 
 use serde_json::{Map, Value};
-use skep_object::json::text;
 use skep_object::{FieldError, GroupVersionKind, Status};
 use skep_registry::request::{is_true, param, params};
+use skep_views::{Text, views};
 
-fn names<'a>(pod: &'a Value, list: &str) -> Vec<&'a str> {
-    let list = pod.pointer(&format!("/spec/{list}")).and_then(Value::as_array);
-    list.into_iter().flatten().map(|c| text(c, "/name")).collect()
+views! {
+    /// The containers and the node of a pod.
+    pub(super) struct Pod: View {
+        name: Text = "metadata" / "name",
+        spec: PodSpec = "spec",
+    }
+
+    /// The spec of a pod.
+    pub(super) struct PodSpec {
+        node_name: Text = "nodeName",
+        containers: Box<[Container]> = "containers",
+        init_containers: Box<[Container]> = "initContainers",
+        ephemeral_containers: Box<[Container]> = "ephemeralContainers",
+    }
+
+    /// A container of any type.
+    pub(super) struct Container {
+        name: Text = "name",
+    }
 }
 
 /// The requested container; by default the only one.
-pub(super) fn container(pod: &Value, requested: &str) -> Result<String, Status> {
-    let name = text(pod, "/metadata/name");
-    let [main, init, ephemeral] =
-        ["containers", "initContainers", "ephemeralContainers"].map(|list| names(pod, list));
+pub(super) fn container(Pod { name, spec }: &Pod, requested: &str) -> Result<String, Status> {
+    let [main, init, ephemeral] = [&spec.containers, &spec.init_containers, &spec.ephemeral_containers]
+        .map(|list| Vec::from_iter(list.iter().map(|container| &*container.name)));
     if !requested.is_empty() {
         let known = [&main, &init, &ephemeral].iter().any(|list| list.contains(&requested));
         return if known {
@@ -42,12 +57,12 @@ pub(super) fn container(pod: &Value, requested: &str) -> Result<String, Status> 
 }
 
 /// The node of a pod, if it is scheduled.
-pub(super) fn node_of(pod: &Value) -> Option<&str> {
-    Some(text(pod, "/spec/nodeName")).filter(|n| !n.is_empty())
+pub(super) fn node_of(pod: &Pod) -> Option<&str> {
+    Some(&*pod.spec.node_name).filter(|n| !n.is_empty())
 }
 
 /// The node of a pod; 400 if it is not scheduled.
-pub(super) fn require_node<'a>(pod: &'a Value, name: &str) -> Result<&'a str, Status> {
+pub(super) fn require_node<'a>(pod: &'a Pod, name: &str) -> Result<&'a str, Status> {
     node_of(pod).ok_or_else(|| Status::bad_request(format!("pod {name} does not have a host assigned")))
 }
 
@@ -195,6 +210,7 @@ pub(super) fn log_query(query: &str) -> Result<String, Status> {
 mod tests {
     use super::*;
     use serde_json::json;
+    use skep_views::FromTree as _;
 
     #[test]
     fn container_defaults_to_the_only_one() {
@@ -215,15 +231,18 @@ mod tests {
             ),
             (&two, "c", Err("container c is not valid for pod p")),
         ] {
-            let got = container(pod, requested).map_err(|s| (s.code, s.message));
+            let got = container(&Pod::from_tree(pod), requested).map_err(|s| (s.code, s.message));
             assert_eq!(got, want.map(str::to_owned).map_err(|m: &str| (400, m.to_owned())), "{requested}");
         }
     }
 
     #[test]
     fn unscheduled_pods_have_no_node() {
-        assert_eq!(require_node(&json!({"spec": {"nodeName": "n"}}), "p").unwrap(), "n");
-        assert_eq!(require_node(&json!({}), "p").unwrap_err().message, "pod p does not have a host assigned");
+        assert_eq!(require_node(&Pod::from_tree(&json!({"spec": {"nodeName": "n"}})), "p").unwrap(), "n");
+        assert_eq!(
+            require_node(&Pod::default(), "p").unwrap_err().message,
+            "pod p does not have a host assigned"
+        );
     }
 
     #[test]

@@ -6,10 +6,11 @@ use http::{Request, Response, Uri};
 use serde_json::{Value, json};
 use skep_dial::{Dialer, ProxyName, Services, Target, node, pod};
 use skep_macros::dyn_async;
-use skep_object::{GroupResource, Status};
+use skep_object::Status;
 use skep_registry::cache::Caches;
 use skep_registry::hooks::Body;
 use skep_registry::request::{RequestInfo, param};
+use skep_views::View;
 use std::sync::Arc;
 
 /// Number of path segments up to `proxy`, for namespaced and for cluster-scoped objects.
@@ -46,25 +47,30 @@ pub(crate) fn register(
     }
 }
 
-impl Proxy {
-    async fn find(&self, resource: &str, namespace: &str, name: &str) -> Result<Value, Status> {
-        let row = self.caches.row("", "v1", resource).ok_or_else(Status::unknown_path)?;
-        let found = self.caches.expected(&row, namespace, name).await?;
-        let missing = || Status::not_found(&GroupResource::new("", resource.to_owned()), name);
-        found.map(|object| object.value()).ok_or_else(missing)
-    }
+/// The view of an object of the core group; 404 if there is none.
+pub(crate) async fn find<V: View>(
+    caches: &Caches,
+    resource: &str,
+    namespace: &str,
+    name: &str,
+) -> Result<V, Status> {
+    let row = caches.row("", "v1", resource).ok_or_else(Status::unknown_path)?;
+    let found = caches.expected(&row, namespace, name).await?;
+    found.as_deref().map(V::decode).ok_or_else(|| Status::not_found(&row.group_resource(), name))
+}
 
+impl Proxy {
     async fn target(&self, info: &RequestInfo) -> Result<Target, Status> {
         match self.kind {
             ProxyKind::Pods => {
                 let requested = ProxyName::parse(&info.name, "pod")?;
-                let found = self.find("pods", &info.namespace, requested.name).await?;
+                let found = find(&self.caches, "pods", &info.namespace, requested.name).await?;
                 Ok(Target { relay: self.services.agent_of(&found), ..pod(&found, &requested)? })
             }
             ProxyKind::Services => self.services.target(&info.namespace, &info.name),
             ProxyKind::Nodes => {
                 let requested = ProxyName::parse(&info.name, "node")?;
-                node(&self.find("nodes", "", requested.name).await?, &requested)
+                node(&find(&self.caches, "nodes", "", requested.name).await?, &requested)
             }
         }
     }

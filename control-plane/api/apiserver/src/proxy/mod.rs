@@ -11,7 +11,7 @@ mod path;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use handlers::{register, reject_dry_run};
+pub(crate) use handlers::{find, register, reject_dry_run};
 pub(crate) use headers::response as filter_response_headers;
 
 use crate::audit::Recorder;

@@ -131,7 +131,7 @@ impl Rotation {
         let found = self.store().get(administrators::binding_key().as_bytes());
         let Some(found) = found.filter(|found| Some(found.mod_revision) != *seen) else { return Ok(()) };
         let binding: Value = serde_json::from_slice(&found.value).map_err(Status::internal)?;
-        if let Some(group) = administrators::group(&binding).map(str::to_owned) {
+        if let Some(group) = administrators::group(&binding) {
             // Authorization reads the caches.
             self.caches.wait(found.mod_revision).await?;
             let certificates = self.certificates.clone();

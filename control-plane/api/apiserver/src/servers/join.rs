@@ -23,6 +23,7 @@ use skep_registry::hooks::full;
 use skep_store::{Store, StoreError};
 pub use skep_streams::pin::Pin;
 use skep_streams::pin::{self, PinError};
+use skep_views::{ConfigMap, FromTree as _};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -149,8 +150,8 @@ async fn read_info(target: &Target) -> Result<Value, JoinError> {
 
 /// The CA of the cluster in PEM, from its `cluster-info`.
 fn authority(info: &Value) -> Option<Vec<u8>> {
-    let kubeconfig = info.pointer("/data/kubeconfig")?.as_str()?;
-    let kubeconfig = decode(kubeconfig.as_bytes(), Format::Yaml).ok()?.value;
+    let data = ConfigMap::from_tree(info).data;
+    let kubeconfig = decode(data.get("kubeconfig")?.as_bytes(), Format::Yaml).ok()?.value;
     let data = kubeconfig.pointer("/clusters/0/cluster/certificate-authority-data")?.as_str()?;
     STANDARD.decode(data.trim()).ok()
 }
