@@ -7,8 +7,8 @@ use std::process::Child;
 use std::sync::Arc;
 
 use anyhow::{Result, bail};
-use skep_pods::grpc::{self, HttpRequest, HttpResponse};
-use skep_pods::plugins::messages::PluginInfo;
+use skep_pods_plugins::grpc::{self, HttpRequest, HttpResponse};
+use skep_pods_plugins::messages::PluginInfo;
 use tonic::Status;
 use xtask::run::command;
 

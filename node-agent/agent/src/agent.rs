@@ -464,7 +464,7 @@ async fn open_dataplane(
         xdp: flags.xdp,
         lb: flags.lb_mode,
         map_scale: flags.ebpf_map_scale,
-        memory: skep_pods::machine::capacity().0.unsigned_abs(),
+        memory: skep_pods_host::machine::capacity().0.unsigned_abs(),
     };
     let dataplane = tokio::task::spawn_blocking(move || Dataplane::open(config)).await?;
     let dataplane = DataplaneHandle(Arc::new(dataplane.context("cannot start the dataplane")?));

@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 use skep_client::{Client, Recorder, Reference};
 use skep_dataplane::{Excess, Lack, OwnerName, Shared, neighbors};
 use skep_pods::pressure::NodePressure;
-use skep_pods::volumes::local::Ledger;
+use skep_pods_volumes::local::Ledger;
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;

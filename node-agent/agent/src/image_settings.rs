@@ -4,9 +4,9 @@ use crate::flags::{Flags, ImageFlags};
 use anyhow::{Context as _, anyhow, ensure};
 use skep_client::text;
 use skep_pods::eviction::images::plan::Policy;
-use skep_pods::images::core::access::Verification;
-use skep_pods::images::core::provider::{self, Provider};
-use skep_pods::images::{PullSettings, check_programs};
+use skep_pods_images::core::access::Verification;
+use skep_pods_images::core::provider::{self, Provider};
+use skep_pods_images::{PullSettings, check_programs};
 use std::path::{Path, PathBuf};
 
 /// When unused images are removed.

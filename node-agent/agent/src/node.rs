@@ -16,31 +16,31 @@ use anyhow::Context as _;
 use futures::TryFutureExt as _;
 use skep_base::Backoff;
 use skep_network::Network;
-use skep_pods::api::Api;
-use skep_pods::cri::Runtime;
-use skep_pods::devices::claims::DeviceClaims;
-use skep_pods::devices::manager::Assignments;
 use skep_pods::eviction::Evictor;
 use skep_pods::eviction::core::Signal;
 use skep_pods::eviction::images::ImageCollector;
-use skep_pods::images::Images;
 use skep_pods::node::{Facts, NodeObject};
-use skep_pods::plugins::{self, PluginHandler};
-use skep_pods::pod::admit::{self, Machine, NodeView};
-use skep_pods::pod::cgroups::{self, Driver};
-use skep_pods::pod::reserved::Reserved;
-use skep_pods::pod::sandbox::Node;
 use skep_pods::pressure::NodePressure;
 use skep_pods::server::{AgentEndpoints, Server, pod_resources};
 use skep_pods::shutdown::ShutdownWatcher;
-use skep_pods::volumes::drivers::DriverRegistration;
-use skep_pods::volumes::local::{Ledger, LocalVolumeWorker};
-use skep_pods::volumes::{Volumes, create_pods_directory, make_shared};
 use skep_pods::workers::checkpoints::Allocations;
 use skep_pods::workers::context::Context;
 use skep_pods::workers::static_pods::Manifests;
 use skep_pods::workers::user_namespaces::UserNamespaces;
 use skep_pods::workers::{Pods, host_files, log_rotation};
+use skep_pods_api_client::Api;
+use skep_pods_devices::claims::DeviceClaims;
+use skep_pods_devices::manager::Assignments;
+use skep_pods_images::Images;
+use skep_pods_lifecycle::pod::admit::{self, Machine, NodeView};
+use skep_pods_lifecycle::pod::cgroups::{self, Driver};
+use skep_pods_lifecycle::pod::reserved::Reserved;
+use skep_pods_lifecycle::pod::sandbox::Node;
+use skep_pods_plugins::{self as plugins, PluginHandler};
+use skep_pods_runtime::cri::Runtime;
+use skep_pods_volumes::drivers::DriverRegistration;
+use skep_pods_volumes::local::{Ledger, LocalVolumeWorker};
+use skep_pods_volumes::{Volumes, create_pods_directory, make_shared};
 use skep_settings::pod_network::NetworkMode;
 use std::collections::HashSet;
 use std::path::Path;
@@ -63,7 +63,7 @@ pub(crate) async fn run(
     let pulls = image_settings::pulls(&flags.images)?;
     let reserved = flags
         .pods
-        .reserved(skep_pods::machine::capacity(), skep_pods::machine::pid_capacity())
+        .reserved(skep_pods_host::machine::capacity(), skep_pods_host::machine::pid_capacity())
         .map_err(anyhow::Error::msg)?;
     let inventory = flags.assignment.inventory(reserved.cpu_milli).map_err(anyhow::Error::msg)?;
     let pressure = NodePressure::default();
@@ -283,10 +283,10 @@ async fn learn_cgroup_driver(rt: &Runtime, node: &Node, flag: Option<Driver>) ->
 /// Configuration of the node for its pods.
 fn node_config(base: &Base, reserved: Reserved) -> Node {
     let flags = &base.flags;
-    let (memory, cores) = skep_pods::machine::capacity();
+    let (memory, cores) = skep_pods_host::machine::capacity();
     let mut settings = flags.pods.settings();
     let own_cgroup = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let swap = skep_pods::machine::swap_space();
+    let swap = skep_pods_host::machine::swap_space();
     if !base.cgroups.can_limit_swap(&own_cgroup) {
         if swap > 0 {
             tracing::warn!(
@@ -296,7 +296,7 @@ fn node_config(base: &Base, reserved: Reserved) -> Node {
         }
         settings.swap = None;
     }
-    let huge_pages = skep_pods::machine::available_huge_pages().into_iter();
+    let huge_pages = skep_pods_host::machine::available_huge_pages().into_iter();
     Node {
         name: flags.node_name.clone(),
         ips: base.node_ip.to_strings(),
@@ -309,7 +309,7 @@ fn node_config(base: &Base, reserved: Reserved) -> Node {
         reserved,
         allocatable: OnceLock::new(),
         huge_pages: huge_pages.filter(|(_, count)| *count > 0).map(|(kib, _)| kib).collect(),
-        masked_paths: skep_pods::machine::thermal_directories(),
+        masked_paths: skep_pods_host::machine::thermal_directories(),
         max_pods: flags.max_pods,
         settings,
         cgroup: base.cgroup.clone(),

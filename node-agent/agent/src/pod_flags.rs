@@ -2,10 +2,10 @@
 
 use clap::ArgAction;
 use jiff::SignedDuration;
-use skep_pods::pod::backoff;
-use skep_pods::pod::reserved::Reserved;
-use skep_pods::pod::settings::PodSettings;
-use skep_pods::pod::swap::SwapBehavior;
+use skep_pods_lifecycle::pod::backoff;
+use skep_pods_lifecycle::pod::reserved::Reserved;
+use skep_pods_lifecycle::pod::settings::PodSettings;
+use skep_pods_lifecycle::pod::swap::SwapBehavior;
 
 /// Flags about all pods; names and values are those of the kubelet's flags and settings.
 #[derive(Debug, Clone, clap::Args)]

@@ -4,7 +4,7 @@ use anyhow::{Context as _, anyhow, bail};
 use clap::Parser;
 use futures::future::join_all;
 use serde_json::{Value, json};
-use skep_pods::cri::Runtime;
+use skep_pods_runtime::cri::Runtime;
 use skep_views::{FromTree as _, Text, views};
 use std::path::PathBuf;
 use std::time::Duration;

@@ -1,30 +1,16 @@
-//! The kubelet's part of the node agent: runs pods through the container runtime interface (CRI).
+//! The kubelet's part of the node agent: runs the pods of a node.
 //!
-//! [`pod`] decides what happens to a pod, and [`workers`] carry that out with the container runtime ([`cri`]), [`images`], [`volumes`] and
-//! [`devices`]. [`eviction`], [`shutdown`], [`node`] and [`server`] act on all pods. A feature's pure part is its module `core` or `plan`.
+//! [`workers`] carry out what [`skep_pods_lifecycle`] decides for each pod, with [`skep_pods_runtime`], [`skep_pods_images`],
+//! [`skep_pods_volumes`] and [`skep_pods_devices`]. [`eviction`], [`shutdown`], [`node`] and [`server`] act on all pods. A feature's pure
+//! part is its module `core` or `plan`.
+//!
+//! The names of all these crates begin with `skep_pods`, so that one directive of `RUST_LOG` selects them.
 
-pub mod api;
 pub mod cgroup;
-pub mod clock;
-pub(crate) mod command;
-pub mod cri;
-pub mod devices;
-pub mod disk_usage;
 pub mod eviction;
-pub mod grpc;
-pub mod images;
-pub mod logs;
-pub mod machine;
 pub mod node;
-pub mod pem;
-pub mod plugins;
-pub mod pod;
 pub mod pressure;
-pub mod prober;
-mod record;
 pub mod server;
 pub mod shutdown;
 pub mod systemd;
-mod timings;
-pub mod volumes;
 pub mod workers;

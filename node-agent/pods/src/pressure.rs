@@ -1,13 +1,13 @@
 //! What other parts of the agent see of shortages and evictions.
 
-use crate::pod::admit::{Rejection, is_critical};
-use crate::pod::resources::{Qos, qos};
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 use serde_json::json;
 use skep_metrics::{Exposition, Kind};
 use skep_object::taint::{Taint, Toleration};
 use skep_object::well_known;
+use skep_pods_lifecycle::pod::admit::{Rejection, is_critical};
+use skep_pods_lifecycle::pod::resources::{Qos, qos};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 

@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
-use skep_pods::grpc::rpc::{Call, Empty};
-use skep_pods::grpc::{self, HttpRequest, HttpResponse, unary};
-use skep_pods::plugins::messages::{InfoRequest, RegistrationStatus};
-use skep_pods::volumes::core::csi::messages::{
+use skep_pods_plugins::grpc::rpc::{Call, Empty};
+use skep_pods_plugins::grpc::{self, HttpRequest, HttpResponse, unary};
+use skep_pods_plugins::messages::{InfoRequest, RegistrationStatus};
+use skep_pods_volumes::core::csi::messages::{
     NodeGetCapabilitiesRequest, NodeGetCapabilitiesResponse, NodeGetInfoRequest, NodeGetInfoResponse,
     NodeGetVolumeStatsRequest, NodeGetVolumeStatsResponse, NodePublishVolumeRequest, NodeServiceCapability,
     NodeStageVolumeRequest, NodeUnpublishVolumeRequest, NodeUnstageVolumeRequest, Rpc, Topology, VolumeUsage,

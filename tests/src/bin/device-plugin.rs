@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use futures::stream::{self, BoxStream, StreamExt};
-use skep_pods::devices::core::device_plugin::{
+use skep_pods_devices::core::device_plugin::{
     AllocateRequest, AllocateResponse, ContainerAllocateResponse, Device, DevicePluginOptions, DeviceSpec,
     HEALTHY, ListAndWatchRequest, ListAndWatchResponse, OptionsRequest, RegisterRequest, VERSION,
 };
-use skep_pods::grpc::rpc::Call;
-use skep_pods::grpc::{self, HttpRequest, HttpResponse};
+use skep_pods_plugins::grpc::rpc::Call;
+use skep_pods_plugins::grpc::{self, HttpRequest, HttpResponse};
 use tokio::time::sleep;
 use tonic::server::{Grpc, ServerStreamingService};
 use tonic::{Request, Response, Status};

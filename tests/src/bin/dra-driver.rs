@@ -5,13 +5,13 @@
 
 use std::sync::Arc;
 
-use skep_pods::devices::core::dra_plugin::{
+use skep_pods_devices::core::dra_plugin::{
     ClaimedDevice, PrepareRequest, PrepareResponse, PrepareResult, UnprepareRequest, UnprepareResponse,
     UnprepareResult,
 };
-use skep_pods::grpc::rpc::{Call, Empty};
-use skep_pods::grpc::{self, HttpRequest, HttpResponse, unary};
-use skep_pods::plugins::messages::{InfoRequest, RegistrationStatus};
+use skep_pods_plugins::grpc::rpc::{Call, Empty};
+use skep_pods_plugins::grpc::{self, HttpRequest, HttpResponse, unary};
+use skep_pods_plugins::messages::{InfoRequest, RegistrationStatus};
 use skep_tests::drivers::Driver;
 use tonic::Status;
 

@@ -71,6 +71,12 @@ impl Random {
     }
 }
 
+/// A function that returns random numbers below its argument.
+pub fn random_numbers(seed: u64) -> impl FnMut(u32) -> u32 {
+    let mut random = Random::new(seed);
+    move |limit| random.below(limit)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use anyhow::Result;
 use prost::Message;
-use skep_pods::grpc::{self, HttpRequest, HttpResponse};
+use skep_pods_plugins::grpc::{self, HttpRequest, HttpResponse};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
 use tonic::server::{Grpc, UnaryService};

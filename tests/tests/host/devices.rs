@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
-use skep_pods::devices::core::pod_resources::{ListPodResourcesRequest, PodResources};
-use skep_pods::grpc;
+use skep_pods_devices::core::pod_resources::{ListPodResourcesRequest, PodResources};
+use skep_pods_plugins::grpc;
 use skep_testing::skip;
 use skep_tests::drivers::DriverProcess;
 use skep_tests::{TestCluster, objects};

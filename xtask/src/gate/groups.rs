@@ -167,8 +167,14 @@ pub(crate) fn no_vulnerabilities(layout: &Layout) -> Result<()> {
 }
 
 /// The libraries whose large samples need optimization, other than the store.
-const SAMPLED: &[&str] =
-    &["skep-apiserver", "skep-controllers", "skep-pods", "skep-policy", "skep-scheduler"];
+const SAMPLED: &[&str] = &[
+    "skep-apiserver",
+    "skep-controllers",
+    "skep-pods-lifecycle",
+    "skep-pods-volumes",
+    "skep-policy",
+    "skep-scheduler",
+];
 const OPTIMIZED: &str = "--cargo-profile=samples";
 
 /// Runs the tests of several groups at once, so that no CPU waits for the last test of a group. With `--long`, each group comes alone.

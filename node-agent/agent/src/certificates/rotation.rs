@@ -9,7 +9,7 @@ use serde_json::json;
 use skep_client::node_keys::{ANSWER, Request, Task};
 use skep_client::{Client, Collection, Config, Informer, KUBECONFIG_INTERVAL, Patch, WriteOptions};
 use skep_pods::server::tls::Tls;
-use skep_pods::volumes::Volumes;
+use skep_pods_volumes::Volumes;
 use skep_views::FromTree as _;
 use std::sync::Arc;
 

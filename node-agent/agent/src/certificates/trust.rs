@@ -1,7 +1,7 @@
 //! Changes of the CAs that a node trusts. Pure: no clock or I/O.
 
 use rustls_pki_types::{CertificateDer, pem::PemObject};
-use skep_pods::pem::encode;
+use skep_pods_volumes::pem::encode;
 use x509_parser::parse_x509_certificate;
 
 type Der = CertificateDer<'static>;

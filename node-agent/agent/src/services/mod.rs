@@ -24,7 +24,7 @@ use skep_dataplane::k8s::{self, NodeTopology};
 use skep_dataplane::{ServiceSpec, ServiceView};
 use skep_object::Object;
 use skep_object::well_known::{SERVICE_NAME, ZONE};
-use skep_pods::pod::env;
+use skep_pods_lifecycle::pod::env;
 use skep_views::{EndpointSlice, ServiceObject, SliceObject, View as _};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

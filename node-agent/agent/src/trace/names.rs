@@ -2,7 +2,7 @@
 
 use hickory_proto::op::{Message, Query, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
-use skep_pods::pod::dns::Resolver;
+use skep_pods_lifecycle::pod::dns::Resolver;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 

@@ -3,13 +3,13 @@
 
 pub mod usage;
 
-use crate::pod::cgroups::{disabled_controllers, slice, uid};
-use crate::pod::resize::{CurrentLimits, Step};
-use crate::pod::resources::{CgroupSettings, PERIOD_US, Qos, weight};
-use crate::pod::sandbox::{Node, qos_cgroup};
-use crate::pod::swap;
 use crate::systemd::Systemd;
 use k8s_cri::v1::HugepageLimit;
+use skep_pods_lifecycle::pod::cgroups::{disabled_controllers, slice, uid};
+use skep_pods_lifecycle::pod::resize::{CurrentLimits, Step};
+use skep_pods_lifecycle::pod::resources::{CgroupSettings, PERIOD_US, Qos, weight};
+use skep_pods_lifecycle::pod::sandbox::{Node, qos_cgroup};
+use skep_pods_lifecycle::pod::swap;
 use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};

@@ -1,9 +1,9 @@
 //! Ends the pods that write to a local volume beyond its limit, and warns them before.
 
 use super::{IMMEDIATE, terminate};
-use crate::pod::admit::is_critical;
-use crate::pod::sandbox::id;
 use crate::workers::Pods;
+use skep_pods_lifecycle::pod::admit::is_critical;
+use skep_pods_lifecycle::pod::sandbox::id;
 use std::collections::BTreeSet;
 use std::time::Duration;
 

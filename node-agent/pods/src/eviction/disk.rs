@@ -1,10 +1,10 @@
 //! Measures the directories and logs of pods: one pod after the other, on a thread of its own, and each at most once a minute.
 
-use crate::disk_usage::{DiskUsage, sum, tree};
-use crate::pod::sandbox::{Node, PodId, id};
-use crate::volumes::mounts_below;
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
+use skep_pods_host::disk_usage::{DiskUsage, sum, tree};
+use skep_pods_lifecycle::pod::sandbox::{Node, PodId, id};
+use skep_pods_volumes::mounts_below;
 use std::collections::{BTreeMap, HashMap};
 use std::fs::DirEntry;
 use std::os::unix::fs::MetadataExt;

@@ -2,10 +2,10 @@
 
 use crate::cgroup::{Cgroups, usage};
 use crate::eviction::core::{Levels, Signal};
-use crate::machine::{Level, pids};
-use crate::pod::resources::Qos;
-use crate::pod::sandbox::qos_cgroup;
 use crate::workers::context::Context;
+use skep_pods_host::machine::{Level, pids};
+use skep_pods_lifecycle::pod::resources::Qos;
+use skep_pods_lifecycle::pod::sandbox::qos_cgroup;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 

@@ -2,10 +2,10 @@
 //! end and free its space.
 
 use super::levels::ImageDisk;
-use crate::clock::steady;
 use crate::workers::Pods;
 use jiff::SignedDuration;
 use skep_base::reserve::Reserve;
+use skep_pods_host::clock::steady;
 use std::path::Path;
 use std::time::Duration;
 
@@ -66,8 +66,8 @@ fn adjust(dir: &Path, is_overdue: bool) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::volumes::isolation::isolated;
     use nix::mount::{MsFlags, mount};
+    use skep_testing::mounts::isolated;
     use std::fs::{self, OpenOptions};
     use std::io::Write;
 

@@ -4,20 +4,10 @@
 pub mod core;
 mod runtime;
 
-use crate::api::Api;
-use crate::cri::Runtime;
-use crate::devices::core::memory::{MEMORY, Sizes};
-use crate::devices::manager::Assignments;
 use crate::eviction::core::Signal;
 use crate::eviction::core::thresholds::Policy;
-use crate::machine::{available_huge_pages, meminfo, read};
 use crate::node::core::health::{Health, SHORT_SHUTDOWN, conditions, of_runtime};
 use crate::node::core::registration::Registration;
-use crate::pod::admit::NodeView;
-use crate::pod::huge_pages;
-use crate::pod::resources::is_extended_resource;
-use crate::pod::runtime_features::RuntimeFeatures;
-use crate::pod::sandbox::Node;
 use crate::pressure::{Condition, NodePressure};
 use futures::future::BoxFuture;
 use jiff::Timestamp;
@@ -25,6 +15,16 @@ use serde_json::{Value, json};
 use skep_client::{ClientExt, Collection, Informer, Patch, Severity, WriteOptions};
 use skep_network::Network;
 use skep_object::{Quantity, Status, declared_features, well_known};
+use skep_pods_api_client::Api;
+use skep_pods_devices::core::memory::{MEMORY, Sizes};
+use skep_pods_devices::manager::Assignments;
+use skep_pods_host::machine::{available_huge_pages, meminfo, read};
+use skep_pods_lifecycle::pod::admit::NodeView;
+use skep_pods_lifecycle::pod::huge_pages;
+use skep_pods_lifecycle::pod::resources::is_extended_resource;
+use skep_pods_lifecycle::pod::runtime_features::RuntimeFeatures;
+use skep_pods_lifecycle::pod::sandbox::Node;
+use skep_pods_runtime::cri::Runtime;
 use std::hash::{BuildHasher, Hasher, RandomState};
 use std::path::Path;
 use std::sync::Arc;
@@ -564,7 +564,7 @@ fn without_heartbeat(status: &Value) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::machine::capacity;
+    use skep_pods_host::machine::capacity;
 
     #[test]
     fn retries_become_rare_and_do_not_come_in_step() {

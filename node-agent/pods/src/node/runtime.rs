@@ -1,8 +1,8 @@
 //! What the Node object says of the container runtime, which may hang.
 
-use crate::cri::Runtime;
 use k8s_cri::v1::StatusResponse;
 use serde_json::{Value, json};
+use skep_pods_runtime::cri::Runtime;
 use std::time::Duration;
 use tokio::time::timeout;
 
@@ -40,7 +40,7 @@ mod tests {
     async fn a_runtime_that_hangs_is_reported_within_half_a_minute() {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("containerd.sock");
-        let _accepts_nothing = crate::grpc::listen(&socket).unwrap();
+        let _accepts_nothing = skep_pods_plugins::grpc::listen(&socket).unwrap();
         let rt = Runtime::new(&format!("unix://{}", socket.display())).unwrap();
         let all = async { tokio::join!(status(&rt), version(&rt), images(&rt)) };
         let (status, version, images) = timeout(Duration::from_secs(30), all).await.unwrap();

@@ -3,12 +3,12 @@
 //! the Service maps.
 
 use super::endpoints;
-use crate::api::Api;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use skep_client::{Collection, WriteOptions};
 use skep_macros::dyn_async;
 use skep_object::Status;
+use skep_pods_api_client::Api;
 use std::collections::HashMap;
 use std::hash::Hash;
 use std::net::IpAddr;

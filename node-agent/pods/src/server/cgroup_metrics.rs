@@ -5,9 +5,9 @@ use super::stats::Stats;
 use super::summary_details::field;
 use crate::cgroup::Cgroups;
 use crate::cgroup::usage::number;
-use crate::pod::resize::CurrentLimits;
-use crate::pod::resources::PERIOD_US;
 use skep_metrics::{Exposition, Kind};
+use skep_pods_lifecycle::pod::resize::CurrentLimits;
+use skep_pods_lifecycle::pod::resources::PERIOD_US;
 
 /// What the kernel counts for a container, with times in seconds.
 #[derive(Debug, Default)]

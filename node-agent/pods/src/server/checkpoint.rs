@@ -2,11 +2,11 @@
 
 use super::query::Query;
 use super::{Body, Server, json, text};
-use crate::pod::sandbox::{PodId, id};
-use crate::pod::spec::find;
 use http::{Response, StatusCode};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
+use skep_pods_lifecycle::pod::sandbox::{PodId, id};
+use skep_pods_lifecycle::pod::spec::find;
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};

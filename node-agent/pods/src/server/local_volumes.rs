@@ -2,10 +2,10 @@
 //! `nodes/proxy`: whoever has that can run commands in every pod of the node.
 
 use super::{Body, Server, json, not_found, text};
-use crate::volumes::local::PIECE;
 use http::{Method, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
+use skep_pods_volumes::local::PIECE;
 
 impl Server {
     /// `rest` is the path below the common one.

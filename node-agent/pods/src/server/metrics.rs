@@ -3,8 +3,8 @@
 use super::stats::{ContainerStats, PodStats, Stats};
 use super::{traffic, volume_stats};
 use crate::cgroup::usage::Usage;
-use crate::prober::ProbeCounters;
 use skep_metrics::{Exposition, Kind as Metric};
+use skep_pods_runtime::prober::ProbeCounters;
 
 fn seconds(nanos: u64) -> f64 {
     nanos as f64 / 1e9
@@ -25,7 +25,7 @@ pub fn agent(f: &Stats) -> String {
     volume_stats::metrics(&mut out, f);
     skep_metrics::process(&mut out, skep_object::version::KUBELET);
     skep_client::metrics::expose(&mut out);
-    crate::timings::expose(&mut out);
+    skep_pods_host::timings::expose(&mut out);
     out.into_text()
 }
 
@@ -243,9 +243,9 @@ mod tests {
     use super::super::stats::tests::sample;
     use super::super::traffic::InterfaceTraffic;
     use super::*;
-    use crate::pod::observed::Outcome;
-    use crate::pod::probe::Kind;
-    use crate::prober::Key;
+    use skep_pods_lifecycle::pod::observed::Outcome;
+    use skep_pods_lifecycle::pod::probe::Kind;
+    use skep_pods_runtime::prober::Key;
     use std::collections::HashMap;
 
     /// Checks that every line is a comment, or a sample of the metric family in the last `# TYPE` line.

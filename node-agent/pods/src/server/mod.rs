@@ -6,11 +6,9 @@ mod cgroup_metrics;
 mod checkpoint;
 mod endpoints;
 mod files;
-mod keep_alive;
 mod local_volumes;
-pub mod pod_resources;
-use crate::logs;
 pub mod metrics;
+pub mod pod_resources;
 pub mod query;
 pub mod rates;
 pub mod stats;
@@ -22,14 +20,7 @@ pub mod traffic;
 pub mod translate;
 mod volume_stats;
 
-pub use keep_alive::keep_alive;
-
 use crate::eviction::Meter;
-use crate::pod::log_request;
-use crate::pod::observed::{Container, State};
-use crate::pod::sandbox::id;
-use crate::pod::swap::SwapBehavior;
-use crate::volumes::local::Transfers;
 use crate::workers::Pods;
 use crate::workers::worker::PodSnapshot;
 use access::{Access, Refusal};
@@ -45,6 +36,13 @@ use query::Query;
 use rates::Rates;
 use skep_macros::dyn_async;
 use skep_object::duration;
+use skep_pods_host::keep_alive;
+use skep_pods_lifecycle::pod::log_request;
+use skep_pods_lifecycle::pod::observed::{Container, State};
+use skep_pods_lifecycle::pod::sandbox::id;
+use skep_pods_lifecycle::pod::swap::SwapBehavior;
+use skep_pods_runtime::logs;
+use skep_pods_volumes::local::Transfers;
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
@@ -382,7 +380,8 @@ impl Server {
             Ok(s) => s,
             Err(r) => return *r,
         };
-        let known = s.pod.spec.as_ref().is_some_and(|p| crate::pod::spec::find(p, container).is_some());
+        let known =
+            s.pod.spec.as_ref().is_some_and(|p| skep_pods_lifecycle::pod::spec::find(p, container).is_some());
         if !known {
             let m = format!("container {container:?} not found in pod {name:?}\n");
             return text(StatusCode::NOT_FOUND, &m);
@@ -484,7 +483,7 @@ impl Server {
             .pod
             .spec
             .as_ref()
-            .and_then(|p| crate::pod::spec::find(p, &c.name))
+            .and_then(|p| skep_pods_lifecycle::pod::spec::find(p, &c.name))
             .is_some_and(|c| c.tty == Some(true));
         let request = cri::AttachRequest {
             container_id: c.id,

@@ -1,13 +1,13 @@
 //! The pod resources API, for programs that monitor devices.
 
-use crate::devices::core::pod_resources::{
+use crate::workers::Pods;
+use k8s_openapi::api::core::v1::Pod;
+use skep_pods_devices::core::pod_resources::{
     AllocatableResourcesRequest, GetPodResourcesRequest, GetPodResourcesResponse, ListPodResourcesRequest,
     ListPodResourcesResponse, Method, PodResources, allocatable, of_pod,
 };
-use crate::grpc::{self, HttpRequest, HttpResponse};
-use crate::pod::sandbox::id;
-use crate::workers::Pods;
-use k8s_openapi::api::core::v1::Pod;
+use skep_pods_lifecycle::pod::sandbox::id;
+use skep_pods_plugins::grpc::{self, HttpRequest, HttpResponse};
 use std::io;
 use std::path::Path;
 use tonic::Status;

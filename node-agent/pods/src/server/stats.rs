@@ -4,13 +4,13 @@ use super::rates::{Count, Rate, Rates};
 use super::traffic::{self, InterfaceTraffic, NodeInterface};
 use super::{system_containers, volume_stats};
 use crate::cgroup::usage::{self, Usage};
-use crate::disk_usage::DiskUsage;
-use crate::pod::observed::State;
-use crate::pod::sandbox::{self, PodId, id};
-use crate::volumes::VolumeUsage;
 use crate::workers::Pods;
 use k8s_cri::v1 as cri;
 use serde_json::{Value, json};
+use skep_pods_host::disk_usage::DiskUsage;
+use skep_pods_lifecycle::pod::observed::State;
+use skep_pods_lifecycle::pod::sandbox::{self, PodId, id};
+use skep_pods_volumes::VolumeUsage;
 use std::collections::{BTreeMap, HashMap};
 
 /// Statistics of a container.
@@ -192,7 +192,7 @@ fn add_rates(out: &mut Stats, rates: &Rates, now: i64, ahead: i64) {
 /// Collects all statistics.
 pub async fn gather(pods: &Pods, rates: &Rates) -> Stats {
     let mut out = collect(pods, pods.container_stats().await);
-    let now = i64::try_from(crate::clock::steady().as_nanosecond()).unwrap_or(0);
+    let now = i64::try_from(skep_pods_host::clock::steady().as_nanosecond()).unwrap_or(0);
     let ahead = out.at.saturating_sub(now);
     add_rates(&mut out, rates, now, ahead);
     out
@@ -203,7 +203,7 @@ pub fn without_usage(pods: &Pods) -> Stats {
     collect(pods, Ok(Vec::new()))
 }
 
-fn collect(pods: &Pods, stats: crate::cri::Result<Vec<cri::ContainerStats>>) -> Stats {
+fn collect(pods: &Pods, stats: skep_pods_runtime::cri::Result<Vec<cri::ContainerStats>>) -> Stats {
     let cx = pods.context();
     let at = i64::try_from(jiff::Timestamp::now().as_nanosecond()).unwrap_or(0);
     let incomplete = stats.is_err();

@@ -3,12 +3,12 @@
 use super::stats::Stats;
 use crate::cgroup::Cgroups;
 use crate::cgroup::usage::number;
-use crate::disk_usage::DiskUsage;
-use crate::machine::pids;
 use crate::workers::context::Context;
 use k8s_cri::v1 as cri;
 use nix::sys::statvfs::statvfs;
 use serde_json::{Value, json};
+use skep_pods_host::disk_usage::DiskUsage;
+use skep_pods_host::machine::pids;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::str::FromStr;

@@ -2,10 +2,10 @@
 
 use super::stats::SystemContainerStats;
 use crate::cgroup::usage::{self, Usage};
-use crate::pod::resources::Qos;
-use crate::pod::sandbox::qos_cgroup;
 use crate::workers::context::Context;
 use skep_metrics::ProcessUsage;
+use skep_pods_lifecycle::pod::resources::Qos;
+use skep_pods_lifecycle::pod::sandbox::qos_cgroup;
 
 /// Measures all system containers. `booted`: when the machine started, in seconds since the epoch.
 pub(super) fn measure(cx: &Context, booted: i64) -> Vec<SystemContainerStats> {

@@ -2,12 +2,12 @@
 
 use super::stats::Stats;
 use crate::eviction::Meter;
-use crate::volumes::{VolumeUsage, Volumes};
 use crate::workers::Pods;
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
 use skep_metrics::{Exposition, Kind};
+use skep_pods_volumes::{VolumeUsage, Volumes};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 

@@ -2,15 +2,15 @@
 
 pub mod plan;
 
-use crate::pod::admit::{NODE_SHUTDOWN, is_static};
-use crate::pod::rules::terminal_phase;
-use crate::pod::sandbox::id;
 use crate::shutdown::plan::{MESSAGE, Policy, REASON};
 use crate::systemd::logind::{DelayLock, Logind};
 use crate::workers::Pods;
 use crate::workers::admission::has_released_volumes;
 use crate::workers::worker::{Message, Termination};
 use skep_client::Severity;
+use skep_pods_lifecycle::pod::admit::{NODE_SHUTDOWN, is_static};
+use skep_pods_lifecycle::pod::rules::terminal_phase;
+use skep_pods_lifecycle::pod::sandbox::id;
 use std::io;
 use std::time::Duration;
 use tokio::sync::watch;

@@ -7,8 +7,8 @@ mod message;
 #[cfg(test)]
 mod tests;
 
-use crate::pod::resources::{CgroupSettings, PERIOD_US, weight};
 use message::{HEAD, Message, Method, Value, Writer, call, length};
+use skep_pods_lifecycle::pod::resources::{CgroupSettings, PERIOD_US, weight};
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};

@@ -1,15 +1,15 @@
 //! Admission of pods to this node, preemption and resizing. The decisions are pure functions in
-//! [`crate::pod`].
+//! [`skep_pods_lifecycle::pod`].
 
-use crate::devices::core::device_claims::without_claimed_resources;
-use crate::pod::admit::{self, NodeView, Rejection};
-use crate::pod::allocation::{Allocated, PodRecord, Size, resizable};
-use crate::pod::sandbox::{Node, id};
-use crate::pod::{preempt, resize, rules};
 use crate::workers::worker::{Message, PodSnapshot, Termination};
 use crate::workers::{Handle, Pods};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
+use skep_pods_devices::core::device_claims::without_claimed_resources;
+use skep_pods_lifecycle::pod::admit::{self, NodeView, Rejection};
+use skep_pods_lifecycle::pod::allocation::{Allocated, PodRecord, Size, resizable};
+use skep_pods_lifecycle::pod::sandbox::{Node, id};
+use skep_pods_lifecycle::pod::{preempt, resize, rules};
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -5,10 +5,10 @@
 //! each resize. What was applied to the containers since is in the second one: it matters only while they run, so nobody waits for the
 //! disk because of it.
 
-use crate::pod::allocation::{Actuated, FORMAT, PodRecord};
-use crate::record::replace;
 use parking_lot::Mutex;
 use skep_base::file::Durability;
+use skep_pods_host::record::replace;
+use skep_pods_lifecycle::pod::allocation::{Actuated, FORMAT, PodRecord};
 use std::collections::HashMap;
 use std::fs;
 use std::io;

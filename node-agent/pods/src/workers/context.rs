@@ -1,18 +1,7 @@
 //! Dependencies that all pod workers share.
 
-use crate::api::{Api, ObjectKind};
 use crate::cgroup::Cgroups;
-use crate::cri::{MessageFiles, Runtime};
-use crate::devices::claims::DeviceClaims;
-use crate::devices::manager::Assignments;
-use crate::images::Images;
-use crate::pod::admit::{Machine, NodeView, is_static};
-use crate::pod::env::{ServiceView, Sources, service_namespace};
-use crate::pod::observed::AllocatedDevices;
-use crate::pod::sandbox::{Node, PodId, id};
 use crate::pressure::NodePressure;
-use crate::prober::ProbeCounters;
-use crate::volumes::Volumes;
 use crate::workers::checkpoints::Allocations;
 use crate::workers::counters::PodCounters;
 use crate::workers::host_files::Paths;
@@ -22,6 +11,17 @@ use futures::future::BoxFuture;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod};
 use skep_network::Network;
+use skep_pods_api_client::{Api, ObjectKind};
+use skep_pods_devices::claims::DeviceClaims;
+use skep_pods_devices::manager::Assignments;
+use skep_pods_images::Images;
+use skep_pods_lifecycle::pod::admit::{Machine, NodeView, is_static};
+use skep_pods_lifecycle::pod::env::{ServiceView, Sources, service_namespace};
+use skep_pods_lifecycle::pod::observed::AllocatedDevices;
+use skep_pods_lifecycle::pod::sandbox::{Node, PodId, id};
+use skep_pods_runtime::cri::{MessageFiles, Runtime};
+use skep_pods_runtime::prober::ProbeCounters;
+use skep_pods_volumes::Volumes;
 use std::sync::Arc;
 use std::time::Instant;
 use tokio::sync::watch;

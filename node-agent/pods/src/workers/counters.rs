@@ -1,10 +1,10 @@
 //! Numbers of containers that have exited and of pods with a user namespace, as metrics with the kubelet's names.
 
-use crate::pod::observed::{Container, ObservedPod, State};
-use crate::pod::status::exit_reason;
 use k8s_openapi::api::core::v1::PodSpec;
 use parking_lot::Mutex;
 use skep_metrics::{Exposition, Kind};
+use skep_pods_lifecycle::pod::observed::{Container, ObservedPod, State};
+use skep_pods_lifecycle::pod::status::exit_reason;
 use std::collections::BTreeMap;
 
 /// Counts since the agent has started.

@@ -1,12 +1,12 @@
 //! Limits running containers to the CPUs that they may use. Those change when other pods start and end.
 
-use crate::machine::cpu_set::CpuSet;
-use crate::pod::observed::State;
-use crate::pod::sandbox::id;
 use crate::workers::Pods;
 use crate::workers::admission::has_terminated;
 use futures::future::join_all;
 use k8s_cri::v1::LinuxContainerResources;
+use skep_pods_host::machine::cpu_set::CpuSet;
+use skep_pods_lifecycle::pod::observed::State;
+use skep_pods_lifecycle::pod::sandbox::id;
 use std::collections::HashSet;
 use std::time::Duration;
 use tokio::task::JoinHandle;

@@ -2,17 +2,17 @@
 
 use super::checkpoints::Allocations;
 use super::saved_pods::SavedPods;
-use crate::api::Api;
-use crate::devices::claims::DeviceClaims;
-use crate::devices::core::assignment::{AssignmentRecord, Inventory};
-use crate::devices::core::device_claims::ClaimsRecord;
-use crate::devices::manager::Assignments;
-use crate::pod::allocation::PodRecord;
-use crate::pod::sandbox::Node;
-use crate::volumes::Volumes;
-use crate::volumes::core::persistent::ClaimRecord;
 use k8s_openapi::api::core::v1::{Pod, PodSpec};
 use serde_json::json;
+use skep_pods_api_client::Api;
+use skep_pods_devices::claims::DeviceClaims;
+use skep_pods_devices::core::assignment::{AssignmentRecord, Inventory};
+use skep_pods_devices::core::device_claims::ClaimsRecord;
+use skep_pods_devices::manager::Assignments;
+use skep_pods_lifecycle::pod::allocation::PodRecord;
+use skep_pods_lifecycle::pod::sandbox::Node;
+use skep_pods_volumes::Volumes;
+use skep_pods_volumes::core::persistent::ClaimRecord;
 use skep_testing::damage::{Damage, files};
 use std::path::Path;
 use std::sync::Arc;
@@ -39,8 +39,10 @@ async fn no_record_stops_the_agent_or_affects_another_pod() {
     let prepare = || {
         let dir = tempfile::tempdir().unwrap();
         admit(dir.path(), "a");
-        crate::record::write(&dir.path().join("pods/a/claims.json"), &ClaimRecord::default()).unwrap();
-        crate::record::write(&dir.path().join("device-claims.json"), &ClaimsRecord::default()).unwrap();
+        skep_pods_host::record::write(&dir.path().join("pods/a/claims.json"), &ClaimRecord::default())
+            .unwrap();
+        skep_pods_host::record::write(&dir.path().join("device-claims.json"), &ClaimsRecord::default())
+            .unwrap();
         Assignments::open(dir.path(), Inventory::default()).save(&AssignmentRecord::default());
         dir
     };

@@ -1,8 +1,8 @@
 //! The machine's resolver configuration and hosts file, from which those of pods are derived. Read again for
 //! each pod, since they change with the network.
 
-use crate::pod::dns::Resolver;
-use crate::pod::sandbox::{HostFiles, Node};
+use skep_pods_lifecycle::pod::dns::Resolver;
+use skep_pods_lifecycle::pod::sandbox::{HostFiles, Node};
 use std::path::{Path, PathBuf};
 
 /// Paths of the files.

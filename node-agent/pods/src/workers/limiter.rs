@@ -1,14 +1,14 @@
 //! Applies the bandwidth limits in a pod's annotations.
 
-use crate::api::Api;
-use crate::clock::steady;
-use crate::pod::rules;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::Pod;
 use skep_client::Informer;
 use skep_network::Network;
 use skep_network::bandwidth::{InvalidBandwidth, Limits};
 use skep_object::Object;
+use skep_pods_api_client::Api;
+use skep_pods_host::clock::steady;
+use skep_pods_lifecycle::pod::rules;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,11 +1,11 @@
 //! Rotates the logs of running containers, and begins new ones where someone has deleted them. Source: kubelet
 //! `logs/container_log_manager.go`.
 
-use crate::pod::observed::State;
-use crate::pod::sandbox::{PodId, id};
 use crate::workers::Pods;
 use jiff::{SignedDuration, Timestamp, civil::DateTime, tz::Offset};
 use skep_object::Quantity;
+use skep_pods_lifecycle::pod::observed::State;
+use skep_pods_lifecycle::pod::sandbox::{PodId, id};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;

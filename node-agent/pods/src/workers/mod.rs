@@ -21,15 +21,6 @@ pub mod static_pods;
 pub mod user_namespaces;
 pub mod worker;
 
-use crate::cri::PodListing;
-use crate::logs::{links, removal};
-use crate::pod::admit::{KnownRequests, is_mirror, is_static};
-use crate::pod::cgroups::{self, Weights};
-use crate::pod::manifest::{adopt_api_pod, resume};
-use crate::pod::observed::State;
-use crate::pod::resources::Qos;
-use crate::pod::rules;
-use crate::pod::sandbox::{id, qos_cgroup};
 use crate::workers::context::Context;
 use crate::workers::pod_removals::{PodRemoval, PodRemovals};
 use crate::workers::static_pods::Manifests;
@@ -42,6 +33,15 @@ use parking_lot::{Mutex, RwLock};
 use skep_base::Backoff;
 use skep_client::{Change, Informer};
 use skep_object::Object;
+use skep_pods_lifecycle::pod::admit::{KnownRequests, is_mirror, is_static};
+use skep_pods_lifecycle::pod::cgroups::{self, Weights};
+use skep_pods_lifecycle::pod::manifest::{adopt_api_pod, resume};
+use skep_pods_lifecycle::pod::observed::State;
+use skep_pods_lifecycle::pod::resources::Qos;
+use skep_pods_lifecycle::pod::rules;
+use skep_pods_lifecycle::pod::sandbox::{id, qos_cgroup};
+use skep_pods_runtime::cri::PodListing;
+use skep_pods_runtime::logs::{links, removal};
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -213,7 +213,7 @@ impl Pods {
     }
 
     /// Statistics of the running containers.
-    pub(crate) async fn container_stats(&self) -> crate::cri::Result<Vec<cri::ContainerStats>> {
+    pub(crate) async fn container_stats(&self) -> skep_pods_runtime::cri::Result<Vec<cri::ContainerStats>> {
         // Asked for a pod without containers, containerd waits for the shims of all.
         let running = self.list().into_iter().filter(|s| s.observed.any_running());
         let uids: Vec<String> = running.map(|s| id(&s.pod).uid.to_owned()).collect();
@@ -493,7 +493,7 @@ impl Pods {
         let write = move || {
             let mut settings = all.iter().chain(&weights);
             settings.try_for_each(|(class, k)| cgroups.ensure(&qos_cgroup(&node, *class), Some(k)))?;
-            let pids = crate::machine::pid_capacity().saturating_sub(node.reserved.pids);
+            let pids = skep_pods_host::machine::pid_capacity().saturating_sub(node.reserved.pids);
             let limited = cgroups.limit_pids(&qos_cgroup(&node, Qos::Guaranteed), pids);
             // Without a reservation this only removes an earlier one, and the machine need not have the controller.
             if node.reserved.pids > 0 { limited } else { Ok(()) }
@@ -521,7 +521,7 @@ impl Pods {
     async fn relist(&self, pods: &Informer) {
         let requested = Instant::now();
         let listed = self.cx.rt.list().await;
-        crate::timings::RELIST.observe([], requested.elapsed());
+        skep_pods_host::timings::RELIST.observe([], requested.elapsed());
         let all = match listed {
             Ok(l) => l,
             Err(error) => {

@@ -1,23 +1,23 @@
-//! Executes the [`Action`](crate::pod::plan::Action)s of the pod state machine.
+//! Executes the [`Action`](skep_pods_lifecycle::pod::plan::Action)s of the pod state machine.
 
 use crate::cgroup::Cgroups;
-use crate::clock::steady;
-use crate::pod::admit::{Rejection, is_static};
-use crate::pod::allocation::Size;
-use crate::pod::ignored::Needs;
-use crate::pod::observed::{ObservedPod, Outcome, StartError};
-use crate::pod::resize::{self, Step};
-use crate::pod::resources::{pod_kernel, with_pod_limits};
-use crate::pod::sandbox::{self, PodId, id};
-use crate::pod::{dns, env, huge_pages, image_volume, rules, spec, swap, volume_mount};
-use crate::prober::{self, Handler};
-use crate::volumes::TearDownError;
 use crate::workers::context::Context;
 use crate::workers::sandboxes;
 use crate::workers::start_guard::StartGuard;
 use crate::workers::static_pods::await_mirror;
 use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::{Container, LifecycleHandler, Pod, PodSpec};
+use skep_pods_host::clock::steady;
+use skep_pods_lifecycle::pod::admit::{Rejection, is_static};
+use skep_pods_lifecycle::pod::allocation::Size;
+use skep_pods_lifecycle::pod::ignored::Needs;
+use skep_pods_lifecycle::pod::observed::{ObservedPod, Outcome, StartError};
+use skep_pods_lifecycle::pod::resize::{self, Step};
+use skep_pods_lifecycle::pod::resources::{pod_kernel, with_pod_limits};
+use skep_pods_lifecycle::pod::sandbox::{self, PodId, id};
+use skep_pods_lifecycle::pod::{dns, env, huge_pages, image_volume, rules, spec, swap, volume_mount};
+use skep_pods_runtime::prober::{self, Handler};
+use skep_pods_volumes::TearDownError;
 use std::collections::BTreeMap;
 use std::io;
 use std::os::unix::fs::PermissionsExt;
@@ -67,7 +67,7 @@ async fn make_cgroup(cx: &Context, pod: &Pod, spec: &PodSpec) -> io::Result<()> 
     blocking(cx, move |cgroups| {
         let began = std::time::Instant::now();
         cgroups.ensure(&own, Some(&limits))?;
-        crate::timings::CGROUPS.observe(["create"], began.elapsed());
+        skep_pods_host::timings::CGROUPS.observe(["create"], began.elapsed());
         cgroups.limit_huge_pages(&own, &huge_pages)?;
         if let Some(max) = max_pids {
             cgroups.limit_pids(&own, max)?;
@@ -267,7 +267,7 @@ pub async fn start(cx: Context, s: Start) -> OpResult {
     };
     assigned.apply(&mut config);
     config.cdi_devices.extend(claimed.into_iter().map(|name| k8s_cri::v1::CdiDevice { name }));
-    if let Err(e) = check_needs(&cx, Needs::of(&config, crate::machine::enforces_selinux)).await {
+    if let Err(e) = check_needs(&cx, Needs::of(&config, skep_pods_host::machine::enforces_selinux)).await {
         return fail("CreateContainerConfigError", "Failed", e);
     }
     let log_dir = std::path::Path::new(&sandbox_config.log_directory).join(&c.name);
@@ -290,7 +290,7 @@ pub async fn start(cx: Context, s: Start) -> OpResult {
         return fail("RunContainerError", "Failed", e.message);
     }
     s.guard.finish_creating();
-    crate::logs::links::create(&cx.node, pod, &c.name, s.attempt, &container_id);
+    skep_pods_runtime::logs::links::create(&cx.node, pod, &c.name, s.attempt, &container_id);
     cx.api.normal(pod, Some(&c.name), "Started", "Container started");
     if let Some(h) = c.lifecycle.as_ref().and_then(|l| l.post_start.as_ref()) {
         let ip = s.ips.first().cloned().unwrap_or_default();
@@ -411,7 +411,13 @@ pub async fn await_endpoint_removal(cx: Context, pod: Arc<Pod>, limit: SignedDur
 const MIN_GRACE: i64 = 2;
 
 /// Stops a container by the signal in its spec, or else by that of its image.
-async fn end_container(cx: &Context, pod: &Pod, name: &str, id: &str, grace: i64) -> crate::cri::Result<()> {
+async fn end_container(
+    cx: &Context,
+    pod: &Pod,
+    name: &str,
+    id: &str,
+    grace: i64,
+) -> skep_pods_runtime::cri::Result<()> {
     let grace = grace.max(MIN_GRACE);
     let c = pod.spec.as_ref().and_then(|spec| spec::find(spec, name));
     match c.as_ref().and_then(spec::stop_signal) {
@@ -559,7 +565,7 @@ pub async fn finish(cx: Context, pod: Arc<Pod>) -> OpResult {
             }
             return OpResult::Retry;
         }
-        crate::timings::CGROUPS.observe(["destroy"], began.elapsed());
+        skep_pods_host::timings::CGROUPS.observe(["destroy"], began.elapsed());
         OpResult::Succeeded
     });
     done.await.unwrap_or(OpResult::Retry)
@@ -579,7 +585,7 @@ pub async fn collect(
             tracing::debug!(container = %cid, error = %e, "cannot remove container");
             return OpResult::Retry;
         }
-        crate::logs::links::remove(&cx.node, &pod, &cname, &cid);
+        skep_pods_runtime::logs::links::remove(&cx.node, &pod, &cname, &cid);
         let (dir, message) = (logs.join(&cname), cx.node.termination_file(uid, &cname, attempt));
         // To delete large logs takes seconds.
         let work = move || {

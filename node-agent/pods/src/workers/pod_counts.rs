@@ -1,10 +1,10 @@
 //! Numbers of pods by where they come from and how far they are, as metrics with the kubelet's names.
 
-use crate::pod::admit::is_static;
 use crate::workers::admission::has_terminated;
 use crate::workers::worker::PodSnapshot;
 use crate::workers::{Handle, Pods};
 use skep_metrics::{Exposition, Kind};
+use skep_pods_lifecycle::pod::admit::is_static;
 use std::sync::atomic::Ordering;
 
 /// Whether pods are static, with the value of the label `static`.
@@ -98,8 +98,8 @@ impl Pods {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pod::observed::{Container, ObservedPod, State};
     use serde_json::json;
+    use skep_pods_lifecycle::pod::observed::{Container, ObservedPod, State};
     use std::sync::Arc;
 
     #[test]

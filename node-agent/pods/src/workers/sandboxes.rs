@@ -1,9 +1,9 @@
 //! What a sandbox needs besides the pod's spec: the runtime handler of its RuntimeClass, and its user namespace.
 
-use crate::pod::sandbox::{check_hostname, id};
-use crate::pod::user_namespace::{self, Mapping};
 use crate::workers::context::Context;
 use k8s_openapi::api::core::v1::{Pod, PodSpec};
+use skep_pods_lifecycle::pod::sandbox::{check_hostname, id};
+use skep_pods_lifecycle::pod::user_namespace::{self, Mapping};
 
 /// The runtime handler of the pod's RuntimeClass; empty for the runtime's default.
 async fn handler(cx: &Context, spec: &PodSpec) -> Result<String, String> {

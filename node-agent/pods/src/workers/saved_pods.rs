@@ -3,12 +3,12 @@
 //!
 //! One file per pod in the pod's directory. They need no sync: after a reboot no pod runs, and the files are not used.
 
-use crate::pod::env::ServiceView;
-use crate::pod::sandbox::id;
 use k8s_openapi::api::core::v1::Pod;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use skep_base::file::{self, Durability};
+use skep_pods_lifecycle::pod::env::ServiceView;
+use skep_pods_lifecycle::pod::sandbox::id;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};

@@ -1,9 +1,9 @@
 //! Records of the user namespaces of pods: one file per pod, in the pod's directory. A pod keeps its users when the agent restarts.
 
-use crate::pod::sandbox::Node;
-use crate::pod::user_namespace::{FORMAT, Mapping, blocks, choose};
-use crate::record::write;
 use parking_lot::Mutex;
+use skep_pods_host::record::write;
+use skep_pods_lifecycle::pod::sandbox::Node;
+use skep_pods_lifecycle::pod::user_namespace::{FORMAT, Mapping, blocks, choose};
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};

@@ -1,6 +1,6 @@
 //! Finds the cgroups of pods, whether this agent or a kubelet has made them.
 
-use skep_pods::pod::cgroups::{Driver, uid};
+use skep_pods_lifecycle::pod::cgroups::{Driver, uid};
 use std::collections::{BTreeMap, HashMap};
 use std::fs;
 use std::os::unix::fs::DirEntryExt;

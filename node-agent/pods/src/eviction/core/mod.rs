@@ -6,10 +6,10 @@ pub mod storage;
 pub mod thresholds;
 pub mod victim;
 
-use crate::disk_usage::{DiskUsage, sum};
-use crate::machine::Level;
 use crate::pressure::Condition;
-use crate::volumes::local::Filling;
+use skep_pods_host::disk_usage::{DiskUsage, sum};
+use skep_pods_host::machine::Level;
+use skep_pods_volumes::local::Filling;
 use std::collections::BTreeMap;
 
 /// A resource of the node that can run short, in the order in which shortages are handled.

@@ -57,11 +57,11 @@ pub fn is_relieved(policy: &Policy, levels: &Levels) -> bool {
 mod tests {
     use super::super::Signal;
     use super::*;
-    use crate::machine::Level;
     use crate::pressure::refusal;
     use k8s_openapi::api::core::v1::Pod;
     use serde_json::Value;
     use serde_json::json;
+    use skep_pods_host::machine::Level;
 
     fn at(seconds: i64) -> SignedDuration {
         SignedDuration::from_secs(1_000_000 + seconds)

@@ -1,12 +1,12 @@
 //! Limits of pods for disk: `ephemeral-storage` of containers, and `sizeLimit` of an emptyDir.
 
 use super::PodUsage;
-use crate::pod::admit::is_critical;
-use crate::pod::resources::{total_limit, units};
-use crate::pod::rules::is_sidecar;
 use k8s_openapi::api::core::v1::{Container, Pod};
 use skep_object::Quantity;
 use skep_object::quantity::QuantityFormat;
+use skep_pods_lifecycle::pod::admit::is_critical;
+use skep_pods_lifecycle::pod::resources::{total_limit, units};
+use skep_pods_lifecycle::pod::rules::is_sidecar;
 
 const RESOURCE: &str = "ephemeral-storage";
 

@@ -1,9 +1,9 @@
 //! Thresholds of eviction, in the syntax of the kubelet's flags.
 
 use super::{Levels, Signal};
-use crate::machine::Level;
 use jiff::SignedDuration;
 use skep_object::{Quantity, duration};
+use skep_pods_host::machine::Level;
 use std::str::FromStr;
 
 /// An amount of a resource.

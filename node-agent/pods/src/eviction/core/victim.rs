@@ -2,13 +2,13 @@
 
 use super::thresholds::Threshold;
 use super::{ContainerUsage, PodUsage, Signal};
-use crate::machine::Level;
-use crate::pod::admit::{is_critical, requests};
 use crate::pressure::Condition;
-use crate::volumes::local::Filling;
 use k8s_openapi::api::core::v1::{Pod, ResourceRequirements};
 use skep_object::Quantity;
 use skep_object::quantity::QuantityFormat;
+use skep_pods_host::machine::Level;
+use skep_pods_lifecycle::pod::admit::{is_critical, requests};
+use skep_pods_volumes::local::Filling;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 

@@ -2,15 +2,15 @@
 
 pub mod plan;
 
-use crate::clock::steady;
 use crate::eviction::images::plan::{Disk, ImageInfo, Images, Policy};
-use crate::images::core::name::ImageName;
-use crate::pod::image_volume;
 use crate::workers::Pods;
 use jiff::Timestamp;
 use k8s_cri::v1 as cri;
 use k8s_openapi::api::core::v1::Pod;
 use skep_client::Severity;
+use skep_pods_host::clock::steady;
+use skep_pods_images::core::name::ImageName;
+use skep_pods_lifecycle::pod::image_volume;
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;

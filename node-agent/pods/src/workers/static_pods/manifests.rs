@@ -1,11 +1,11 @@
 //! The directory with the manifests of static pods.
 
 use super::notifications::Notifications;
-use crate::pod::manifest;
-use crate::pod::manifest::Admit;
-use crate::pod::sandbox::{PodId, id};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
+use skep_pods_lifecycle::pod::manifest;
+use skep_pods_lifecycle::pod::manifest::Admit;
+use skep_pods_lifecycle::pod::sandbox::{PodId, id};
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};

@@ -1,14 +1,14 @@
 //! Keeps the mirror pods: creates and deletes them, and writes the status of the static pods to them.
 
-use crate::api::{Api, difference};
-use crate::pod::admit::is_static;
-use crate::pod::sandbox::id;
 use crate::workers::Pods;
 use crate::workers::static_pods::plan::{self, Change, StaticPod, mirrored};
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
 use skep_client::{Collection, Informer, WriteOptions};
 use skep_object::Status;
+use skep_pods_api_client::{Api, difference};
+use skep_pods_lifecycle::pod::admit::is_static;
+use skep_pods_lifecycle::pod::sandbox::id;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -5,14 +5,14 @@ mod mirrors;
 mod notifications;
 pub mod plan;
 
-use crate::pod::admit::is_static;
-use crate::pod::sandbox::{PodId, id};
 use crate::workers::pod_removals::PodRemovals;
 use crate::workers::{Handle, Origin, Pods};
 use k8s_openapi::api::core::v1::Pod;
 pub use manifests::Manifests;
 pub(super) use mirrors::await_mirror;
 use skep_client::Severity;
+use skep_pods_lifecycle::pod::admit::is_static;
+use skep_pods_lifecycle::pod::sandbox::{PodId, id};
 use std::sync::Arc;
 
 /// Reason of the events about invalid manifests.

@@ -1,10 +1,10 @@
 //! Mirror pods: the API objects of static pods.
 //! Source: kubelet `pod/mirror_client.go`, `tryReconcileMirrorPods`.
 
-use crate::pod::sandbox::{PodId, id};
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
 use skep_object::pod::refs::MIRROR;
+use skep_pods_lifecycle::pod::sandbox::{PodId, id};
 
 /// A static pod of the node.
 #[derive(Debug, Clone, Copy)]

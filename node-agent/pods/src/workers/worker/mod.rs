@@ -7,15 +7,6 @@ mod refresh;
 #[cfg(test)]
 mod tests;
 
-use crate::clock::steady;
-use crate::cri::PodListing;
-use crate::pod::admit::{Rejection, is_static};
-use crate::pod::manifest::adopt_api_pod;
-use crate::pod::observed::{FailureCause, NodeFailure, ObservedPod, Op, Outcome, State, WorkerState};
-use crate::pod::plan::{Action, Plan, View, plan};
-use crate::pod::probe::Kind;
-use crate::pod::sandbox::{PodId, id};
-use crate::pod::{endpoint_removal, resize, restart_all, rules};
 use crate::workers::context::Context;
 use crate::workers::limiter::Limiter;
 use crate::workers::ops::{self, OpResult};
@@ -24,6 +15,17 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use probes::ProbeTask;
 use skep_client::Severity;
+use skep_pods_host::clock::steady;
+use skep_pods_lifecycle::pod::admit::{Rejection, is_static};
+use skep_pods_lifecycle::pod::manifest::adopt_api_pod;
+use skep_pods_lifecycle::pod::observed::{
+    FailureCause, NodeFailure, ObservedPod, Op, Outcome, State, WorkerState,
+};
+use skep_pods_lifecycle::pod::plan::{Action, Plan, View, plan};
+use skep_pods_lifecycle::pod::probe::Kind;
+use skep_pods_lifecycle::pod::sandbox::{PodId, id};
+use skep_pods_lifecycle::pod::{endpoint_removal, resize, restart_all, rules};
+use skep_pods_runtime::cri::PodListing;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -452,7 +454,7 @@ impl Worker {
             return None;
         }
         if let Some(arrived_at) = self.arrived_at.take_if(|_| p.status.phase.as_deref() == Some("Running")) {
-            crate::timings::POD_START.observe([], arrived_at.elapsed());
+            skep_pods_host::timings::POD_START.observe([], arrived_at.elapsed());
         }
         for (name, b) in &p.backoff {
             self.state.backoff.insert(name.clone(), *b);
@@ -560,7 +562,7 @@ impl Worker {
                 Op::Resize => Some("update"),
                 _ => None,
             };
-            kind.inspect(|kind| crate::timings::POD_WORK.observe([kind], began.elapsed()));
+            kind.inspect(|kind| skep_pods_host::timings::POD_WORK.observe([kind], began.elapsed()));
             let _ = tx.send(Message::Done(finished, done));
         });
         self.state.in_flight.insert(op.clone());
@@ -687,7 +689,7 @@ impl Worker {
     fn status_change(&self, status: &PodStatus) -> Option<serde_json::Value> {
         let old = serde_json::to_value(self.pod.status.clone().unwrap_or_default()).unwrap_or_default();
         let new = serde_json::to_value(status).unwrap_or_default();
-        crate::api::difference(&old, &new).filter(|change| self.sent.as_ref() != Some(change))
+        skep_pods_api_client::difference(&old, &new).filter(|change| self.sent.as_ref() != Some(change))
     }
 
     /// Writes the status if it has changed; one update at a time.
@@ -753,7 +755,7 @@ impl Worker {
         let work = move || {
             let PodId { namespace: ns, name, uid } = id(&pod);
             let _ = std::fs::remove_dir_all(cx.node.pod_logs(ns, name, uid));
-            let _ = cx.cgroups.remove(&crate::pod::sandbox::cgroup(&pod, &cx.node));
+            let _ = cx.cgroups.remove(&skep_pods_lifecycle::pod::sandbox::cgroup(&pod, &cx.node));
         };
         let _ = tokio::task::spawn_blocking(work).await;
     }

@@ -1,15 +1,15 @@
 //! Probe tasks of a pod's containers.
 
 use super::{Message, Worker};
-use crate::clock::steady;
-use crate::pod::observed::{Container as ObservedContainer, Outcome, State, stamp};
-use crate::pod::probe::{self, Counter, Due, Kind, Timing};
-use crate::pod::sandbox::PodId;
-use crate::pod::{spec, status};
-use crate::prober::{self, Handler};
 use crate::workers::context::Context;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod, Probe};
+use skep_pods_host::clock::steady;
+use skep_pods_lifecycle::pod::observed::{Container as ObservedContainer, Outcome, State, stamp};
+use skep_pods_lifecycle::pod::probe::{self, Counter, Due, Kind, Timing};
+use skep_pods_lifecycle::pod::sandbox::PodId;
+use skep_pods_lifecycle::pod::{spec, status};
+use skep_pods_runtime::prober::{self, Handler};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
@@ -195,7 +195,7 @@ impl ProbeRunner {
 
     /// Labels of the probe in metrics.
     fn key(&self) -> prober::Key {
-        let PodId { namespace, name: pod, uid } = crate::pod::sandbox::id(&self.pod);
+        let PodId { namespace, name: pod, uid } = skep_pods_lifecycle::pod::sandbox::id(&self.pod);
         prober::Key {
             namespace: namespace.to_owned(),
             pod: pod.to_owned(),

@@ -1,10 +1,10 @@
 //! Reads the state of a worker's pod from the container runtime.
 
 use super::Worker;
-use crate::cri::PodListing;
-use crate::pod::observed::ObservedPod;
-use crate::pod::sandbox::id;
 use skep_base::Backoff;
+use skep_pods_lifecycle::pod::observed::ObservedPod;
+use skep_pods_lifecycle::pod::sandbox::id;
+use skep_pods_runtime::cri::PodListing;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 

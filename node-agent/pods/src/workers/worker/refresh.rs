@@ -1,10 +1,10 @@
 //! When the volumes of a pod are refreshed with contents from the API. Pure: no clock or I/O.
 
-use crate::pod::admit::NodeView;
-use crate::pod::observed::{ObservedPod, State};
-use crate::pod::sandbox::PodId;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::PodStatus;
+use skep_pods_lifecycle::pod::admit::NodeView;
+use skep_pods_lifecycle::pod::observed::{ObservedPod, State};
+use skep_pods_lifecycle::pod::sandbox::PodId;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ const PERIOD: i64 = 45_000;
 /// in the last two minutes of its shortest life.
 const LONGEST_EXTENSION: u32 = 30;
 /// The pods of a namespace on a node refresh within this many milliseconds. The first one reads their ConfigMaps and Secrets, and the
-/// others find them in the cache of [`crate::api::Api`].
+/// others find them in the cache of [`skep_pods_api_client::Api`].
 const TOGETHER: i64 = 2_000;
 /// Interval between refreshes while a new container is not ready.
 const STARTING_PERIOD: SignedDuration = SignedDuration::from_secs(3);
@@ -58,7 +58,7 @@ pub(super) fn precedes_start(observed: &ObservedPod, attempt: u32) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pod::observed::Container;
+    use skep_pods_lifecycle::pod::observed::Container;
 
     #[test]
     fn a_new_container_gets_changes_sooner_until_it_is_ready() {

@@ -1,22 +1,22 @@
 //! A worker whose container runtime does not answer.
 
 use super::*;
-use crate::api::Api;
-use crate::cri::Runtime;
-use crate::devices::claims::DeviceClaims;
-use crate::devices::core::assignment::Inventory;
-use crate::devices::manager::Assignments;
-use crate::grpc::{HttpRequest, listen, serve, unary};
-use crate::images::{Images, PullSettings};
-use crate::plugins::messages::{InfoRequest, PluginInfo};
-use crate::pod::admit::NodeView;
-use crate::pod::sandbox::Node;
 use crate::pressure::NodePressure;
-use crate::volumes::Volumes;
 use crate::workers::checkpoints::Allocations;
 use crate::workers::host_files::Paths;
 use crate::workers::user_namespaces::UserNamespaces;
 use serde_json::json;
+use skep_pods_api_client::Api;
+use skep_pods_devices::claims::DeviceClaims;
+use skep_pods_devices::core::assignment::Inventory;
+use skep_pods_devices::manager::Assignments;
+use skep_pods_images::{Images, PullSettings};
+use skep_pods_lifecycle::pod::admit::NodeView;
+use skep_pods_lifecycle::pod::sandbox::Node;
+use skep_pods_plugins::grpc::{HttpRequest, listen, serve, unary};
+use skep_pods_plugins::messages::{InfoRequest, PluginInfo};
+use skep_pods_runtime::cri::Runtime;
+use skep_pods_volumes::Volumes;
 use std::path::Path;
 
 /// The dependencies of a node in this directory, whose runtime has the socket `cri.sock` there.
