@@ -12,10 +12,34 @@ use skep_object::pod::refs;
 use skep_object::{Object, Status};
 use skep_pods_host::clock::Clocks;
 use skep_pods_lifecycle::pod::resize::{IN_PROGRESS, PENDING};
+use skep_views::{Header, ObjectMeta, Secret, TextMap, View, views};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+views! {
+    struct RuntimeClass: View {
+        handler: String = "handler",
+    }
+
+    struct TokenRequest: View {
+        created: Option<Timestamp> = "metadata" / "creationTimestamp",
+        seconds: Option<i64> = "spec" / "expirationSeconds",
+        status: TokenStatus = "status",
+    }
+
+    struct TokenStatus {
+        token: String = "token",
+        expires: Option<Timestamp> = "expirationTimestamp",
+    }
+
+    /// The contents of a ConfigMap or a Secret.
+    struct Contents: View {
+        data: TextMap = "data",
+        binary_data: TextMap = "binaryData",
+    }
+}
 
 /// API client of the agent; clones share it.
 #[derive(Clone)]
@@ -115,6 +139,10 @@ impl Api {
         )
     }
 
+    async fn read<V: View>(&self, target: skep_client::Target) -> Result<V, Status> {
+        Ok(V::decode(&*self.client.get(&target).await?))
+    }
+
     /// Reads a pod.
     pub async fn get_pod(&self, namespace: &str, name: &str) -> Result<Option<Pod>, Status> {
         match self.client.find(&Collection::core("pods").item(namespace, name)).await? {
@@ -130,9 +158,8 @@ impl Api {
     }
 
     /// Reads a PersistentVolumeClaim.
-    pub async fn claim(&self, namespace: &str, name: &str) -> Result<Value, Status> {
-        let target = Collection::core("persistentvolumeclaims").item(namespace, name);
-        Ok(self.client.get(&target).await?.value())
+    pub async fn claim<V: View>(&self, namespace: &str, name: &str) -> Result<V, Status> {
+        self.read(Collection::core("persistentvolumeclaims").item(namespace, name)).await
     }
 
     /// Reads a PersistentVolume.
@@ -141,16 +168,14 @@ impl Api {
     }
 
     /// Reads a ResourceClaim.
-    pub async fn resource_claim(&self, namespace: &str, name: &str) -> Result<Value, Status> {
-        let claims = Collection::of(GROUP, "v1", "resourceclaims");
-        Ok(self.client.get(&claims.item(namespace, name)).await?.value())
+    pub async fn resource_claim<V: View>(&self, namespace: &str, name: &str) -> Result<V, Status> {
+        self.read(Collection::of(GROUP, "v1", "resourceclaims").item(namespace, name)).await
     }
 
     /// The runtime handler of a RuntimeClass.
     pub async fn runtime_handler(&self, class: &str) -> Result<String, Status> {
         let classes = Collection::of("node.k8s.io", "v1", "runtimeclasses");
-        let class = self.client.get(&classes.object(class)).await?.value();
-        Ok(class["handler"].as_str().unwrap_or_default().to_owned())
+        Ok(self.read::<RuntimeClass>(classes.object(class)).await?.handler)
     }
 
     /// Deletes the object of a terminated pod.
@@ -195,7 +220,7 @@ impl Api {
                 }
             }
         };
-        object.map(|o| decode_data(kind, &o.value())).transpose()
+        object.map(|o| decode_data(kind, &Contents::decode(&o))).transpose()
     }
 
     /// Has the ConfigMaps and Secrets of a pod read again before they are used next, if the API server answers.
@@ -211,14 +236,14 @@ impl Api {
     }
 
     /// Reads a Secret, for image pulls.
-    pub async fn secret(&self, namespace: &str, name: &str) -> Result<Option<Value>, Status> {
+    pub async fn secret(&self, namespace: &str, name: &str) -> Result<Option<Secret>, Status> {
         let found = self.client.find(&Collection::core("secrets").item(namespace, name)).await?;
-        Ok(found.map(|object| object.value()))
+        Ok(found.map(|object| Secret::decode(&object)))
     }
 
-    /// Reads a ServiceAccount.
-    pub async fn service_account(&self, namespace: &str, name: &str) -> Result<Value, Status> {
-        Ok(self.client.get(&Collection::core("serviceaccounts").item(namespace, name)).await?.value())
+    /// Reads the metadata of a ServiceAccount.
+    pub async fn service_account(&self, namespace: &str, name: &str) -> Result<ObjectMeta, Status> {
+        Ok(self.read::<Header>(Collection::core("serviceaccounts").item(namespace, name)).await?.metadata)
     }
 
     /// Requests a token for the pod's service account.
@@ -235,27 +260,21 @@ impl Api {
             .and_then(|s| s.service_account_name.as_deref())
             .filter(|s| !s.is_empty())
             .unwrap_or("default");
-        let mut spec = json!({
+        let spec = json!({
             "expirationSeconds": seconds,
-            "audiences": [],
+            "audiences": Vec::from_iter(audience.filter(|audience| !audience.is_empty())),
             "boundObjectRef": {
                 "apiVersion": "v1", "kind": "Pod",
                 "name": pod.metadata.name, "uid": pod.metadata.uid,
             },
         });
-        if let Some(a) = audience.filter(|a| !a.is_empty()) {
-            spec["audiences"] = json!([a]);
-        }
         let body = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest", "spec": spec});
         let target = Collection::core("serviceaccounts").item(ns, account).sub("token");
-        let answer = self.client.create_subresource(&target, body, &WriteOptions::default()).await?.value();
-        let token = answer["status"]["token"].as_str().unwrap_or_default().to_owned();
-        let time = |value: &Value| value.as_str().and_then(|text| text.parse::<Timestamp>().ok());
+        let answer = self.client.create_subresource(&target, body, &WriteOptions::default()).await?;
+        let answer = TokenRequest::decode(&answer);
+        let (TokenStatus { token, expires }, issued) = (answer.status, answer.created);
         // The server may shorten the life. Only its own clock tells by how much.
-        let granted =
-            SignedDuration::from_secs(answer["spec"]["expirationSeconds"].as_i64().unwrap_or(seconds));
-        let expires = time(&answer["status"]["expirationTimestamp"]);
-        let issued = time(&answer["metadata"]["creationTimestamp"]);
+        let granted = SignedDuration::from_secs(answer.seconds.unwrap_or(seconds));
         let life = expires.zip(issued).map_or(granted, |(expires, issued)| expires.duration_since(issued));
         let expires = expires.or_else(|| Timestamp::now().checked_add(life).ok()).unwrap_or(Timestamp::MAX);
         if token.is_empty() {
@@ -373,16 +392,15 @@ fn retain_used(cache: &mut Cache, used: &HashSet<CacheKey>, now: Instant) {
     cache.retain(|key, cached| used.contains(key) || now.duration_since(cached.at) < CACHE_TTL);
 }
 
-fn decode_data(kind: ObjectKind, v: &Value) -> Result<BTreeMap<String, Vec<u8>>, Status> {
+fn decode_data(kind: ObjectKind, contents: &Contents) -> Result<BTreeMap<String, Vec<u8>>, Status> {
     use base64::Engine;
     let mut out = BTreeMap::new();
     let decode = |s: &str| base64::engine::general_purpose::STANDARD.decode(s).map_err(Status::internal);
-    for (k, x) in v["data"].as_object().into_iter().flatten() {
-        let s = x.as_str().unwrap_or_default();
-        out.insert(k.clone(), if kind == ObjectKind::Secret { decode(s)? } else { s.as_bytes().to_vec() });
+    for (k, s) in contents.data.iter() {
+        out.insert(k.to_owned(), if kind == ObjectKind::Secret { decode(s)? } else { s.as_bytes().to_vec() });
     }
-    for (k, x) in v["binaryData"].as_object().into_iter().flatten() {
-        out.insert(k.clone(), decode(x.as_str().unwrap_or_default())?);
+    for (k, s) in contents.binary_data.iter() {
+        out.insert(k.to_owned(), decode(s)?);
     }
     Ok(out)
 }

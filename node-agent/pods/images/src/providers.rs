@@ -103,11 +103,8 @@ impl Providers {
             return Ok((!attributes.require_service_account).then(Account::default));
         }
         let namespace = pod.metadata.namespace.clone().unwrap_or_default();
-        let object = self.api.service_account(&namespace, &name).await.map_err(|e| e.message.clone())?;
-        let annotation = |key: &String| {
-            let value = object["metadata"]["annotations"][key].as_str()?;
-            Some((key.clone(), value.to_owned()))
-        };
+        let account = self.api.service_account(&namespace, &name).await.map_err(|e| e.message.clone())?;
+        let annotation = |key: &String| Some((key.clone(), account.annotations.get(key)?.to_owned()));
         let required = &attributes.required_service_account_annotation_keys;
         let mut annotations: BTreeMap<String, String> = required.iter().filter_map(annotation).collect();
         if !required.iter().all(|key| annotations.contains_key(key)) {
@@ -116,7 +113,7 @@ impl Providers {
         annotations.extend(attributes.optional_service_account_annotation_keys.iter().filter_map(annotation));
         let audience = Some(attributes.service_account_token_audience.as_str());
         let token = self.api.token(pod, audience, TOKEN_SECONDS).await.map_err(|e| e.message.clone())?.token;
-        let uid = object["metadata"]["uid"].as_str().unwrap_or_default().to_owned();
+        let uid = account.uid.to_string();
         Ok(Some(Account { owner: Some(Owner { namespace, name, uid }), token, annotations }))
     }
 

@@ -6,8 +6,9 @@ mod runtime;
 
 use crate::eviction::core::Signal;
 use crate::eviction::core::thresholds::Policy;
-use crate::node::core::health::{Health, SHORT_SHUTDOWN, conditions, of_runtime};
+use crate::node::core::health::{Health, conditions, of_runtime, own_conditions};
 use crate::node::core::registration::Registration;
+use crate::node::core::reported::{Lease, ReportedStatus};
 use crate::pressure::{Condition, NodePressure};
 use futures::future::BoxFuture;
 use jiff::Timestamp;
@@ -25,6 +26,7 @@ use skep_pods_lifecycle::pod::resources::is_extended_resource;
 use skep_pods_lifecycle::pod::runtime_features::RuntimeFeatures;
 use skep_pods_lifecycle::pod::sandbox::Node;
 use skep_pods_runtime::cri::Runtime;
+use skep_views::{ConditionStatus, FromTree, Header, ObjectMeta, View};
 use std::hash::{BuildHasher, Hasher, RandomState};
 use std::path::Path;
 use std::sync::Arc;
@@ -218,8 +220,7 @@ impl NodeObject {
         ]
     }
 
-    fn status(&self, health: &Health, before: &Value, images: &[Value]) -> Value {
-        let old = before["conditions"].as_array().cloned().unwrap_or_default();
+    fn status(&self, health: &Health, before: &ReportedStatus, images: &[Value]) -> Value {
         let mut capacity = self.facts.resources(&self.node, None);
         let (cpus, memory) = self.assignments.reserved();
         let kept = (&*self.eviction, cpus, &memory);
@@ -235,7 +236,7 @@ impl NodeObject {
             "nodeInfo": self.facts.info,
             "declaredFeatures": declared_features::OF_AGENT,
             "daemonEndpoints": {"kubeletEndpoint": {"Port": self.port}},
-            "conditions": conditions(health, &old, Timestamp::now()),
+            "conditions": conditions(health, &before.conditions, Timestamp::now()),
             "images": images,
         });
         if let Some(addresses) = self.registration.addresses(&self.node.name, &self.node.ips, before) {
@@ -253,15 +254,15 @@ impl NodeObject {
         let target = Collection::core("nodes").object(self.node.name.as_str());
         if let Some(o) = self.api.client().find(&target).await? {
             let labels = self.registration.lasting(&self.labels());
-            let have = o.value();
-            let missing = labels.iter().any(|(k, v)| have["metadata"]["labels"][k] != **v);
-            let provided = json!(self.registration.provided_ips(&self.node.ips));
-            if missing || have["metadata"]["annotations"][well_known::PROVIDED_NODE_IP] != provided {
+            let have = Header::decode(&o).metadata;
+            let missing = labels.iter().any(|(k, v)| have.labels.get(k) != Some(v.as_str()));
+            let provided = self.registration.provided_ips(&self.node.ips);
+            if missing || have.annotations.get(well_known::PROVIDED_NODE_IP) != provided.as_deref() {
                 let annotations = json!({well_known::PROVIDED_NODE_IP: provided});
                 let patch = Patch::Merge(json!({"metadata": {"labels": labels, "annotations": annotations}}));
                 return Ok(self.api.client().patch(&target, &patch, &WriteOptions::default()).await?.value());
             }
-            return Ok(have);
+            return Ok(o.value());
         }
         let nodes = Collection::core("nodes");
         let made = self.api.client().create(&nodes, self.new_object(), &WriteOptions::default()).await?;
@@ -286,7 +287,7 @@ impl NodeObject {
                 "annotations": annotations,
             },
             "spec": self.registration.spec(),
-            "status": self.status(&first, &Value::Null, &[]),
+            "status": self.status(&first, &ReportedStatus::default(), &[]),
         })
     }
 
@@ -333,7 +334,7 @@ impl NodeObject {
     /// when it has changed or after five minutes.
     async fn keep_status(self, nodes: Informer) {
         let target = Collection::core("nodes").object(self.node.name.as_str());
-        let mut written: Option<(Value, Instant)> = None;
+        let mut written: Option<(Comparable, Instant)> = None;
         let mut was_ready: Option<bool> = None;
         // Set while the node is not ready, or cannot report that it is.
         let mut waiting: Option<Wait> = None;
@@ -347,12 +348,16 @@ impl NodeObject {
             // The API server is asked only if the informer is behind, or something is wrong.
             let known = nodes.get("", &self.node.name).filter(|o| waiting.is_none() && o.revision() >= seen);
             let found = if known.is_some() { Ok(known) } else { self.api.client().find(&target).await };
-            let before = match found {
+            let node = match found {
                 Ok(Some(o)) => {
                     seen = o.revision();
                     let node = o.value();
                     // Somebody may have changed its labels.
-                    if has_platform(&node) { node } else { self.register().await.unwrap_or(node) }
+                    if has_platform(&Header::decode(&o).metadata) {
+                        node
+                    } else {
+                        self.register().await.unwrap_or(node)
+                    }
                 }
                 Ok(None) => {
                     // As with a kubelet: a new object would lack the cordon, and take pods again.
@@ -368,25 +373,24 @@ impl NodeObject {
                     Value::Null
                 }
             };
-            if !before.is_null() {
+            if !node.is_null() {
+                let before_tree = &node["status"];
+                let before = ReportedStatus::from_tree(before_tree);
                 // At the same time, so that a runtime that hangs delays the status only once.
                 let ((health, features), images, version) =
                     tokio::join!(self.health(), runtime::images(&self.rt), runtime::version(&self.rt));
-                let images = images.or_else(|| before["status"]["images"].as_array().cloned());
                 for (reason, message) in health.warnings.iter().filter(|w| !warned.contains(*w)) {
                     tracing::warn!(%reason, %message, "container runtime reports a problem");
                     self.api.node_event(Severity::Warning, reason.clone(), message);
                 }
                 warned.clone_from(&health.warnings);
-                let mut status = self.status(&health, &before["status"], &images.unwrap_or_default());
-                set_runtime_version(&mut status, version, &before["status"]);
-                add_features(&mut status, features.as_ref(), &before["status"]);
+                let mut status = self.status(&health, &before, images.as_deref().unwrap_or(&before.images));
+                set_runtime_version(&mut status, version, &before);
+                add_features(&mut status, features.as_ref(), before_tree);
                 let comparable = without_heartbeat(&status);
-                let due = written
-                    .as_ref()
-                    .is_none_or(|(w, at)| *w != comparable || at.elapsed() > STATUS_MAX)
-                    || without_heartbeat(&json!({"conditions": before["status"]["conditions"]}))["conditions"]
-                        != comparable["conditions"];
+                let due =
+                    written.as_ref().is_none_or(|(w, at)| *w != comparable || at.elapsed() > STATUS_MAX)
+                        || own_conditions(&before.conditions) != comparable.conditions;
                 if due {
                     let mut list = status.clone();
                     if let Some(a) = list.get_mut("addresses").and_then(Value::as_array_mut) {
@@ -465,8 +469,11 @@ impl NodeObject {
                 return Ok(());
             }
         }
-        let node = client.get(&Collection::core("nodes").object(name)).await?.value();
-        client.create(&leases, new_lease(&node, &now), &WriteOptions::default()).await.map(drop)
+        let node = client.get(&Collection::core("nodes").object(name)).await?;
+        client
+            .create(&leases, new_lease(&Header::decode(&node).metadata, &now), &WriteOptions::default())
+            .await
+            .map(drop)
     }
 }
 
@@ -475,8 +482,8 @@ fn marked_unreachable(nodes: &Informer) -> Arc<Notify> {
     let marked = Arc::new(Notify::new());
     let notify = marked.clone();
     nodes.add_event_handler(move |change| {
-        let node = change.new.as_ref().map(|node| node.value()).unwrap_or_default();
-        if skep_object::conditions::find(&node, "Ready").is_some_and(|ready| ready["status"] == "Unknown") {
+        let ready = change.new.as_ref().and_then(|node| skep_views::Node::decode(node).condition("Ready"));
+        if ready == Some(ConditionStatus::Unknown) {
             notify.notify_one();
         }
     });
@@ -485,14 +492,12 @@ fn marked_unreachable(nodes: &Informer) -> Arc<Notify> {
 
 /// The time by the API server's clock at which a lease was renewed.
 fn time_of_renewal(lease: &Value) -> Option<Timestamp> {
-    let mut managers = lease["metadata"]["managedFields"].as_array()?.iter();
-    let own = managers.find(|manager| manager["fieldsV1"]["f:spec"]["f:renewTime"].is_object())?;
-    own["time"].as_str()?.parse().ok()
+    Lease::from_tree(lease).managers.iter().find(|manager| manager.renewal.is_some())?.time
 }
 
 /// The lease of a node. It belongs to the Node object, so that it is removed together with that.
-fn new_lease(node: &Value, now: &str) -> Value {
-    let (name, uid) = (&node["metadata"]["name"], &node["metadata"]["uid"]);
+fn new_lease(node: &ObjectMeta, now: &str) -> Value {
+    let (name, uid) = (&node.name, &node.uid);
     let owner = json!({"apiVersion": "v1", "kind": "Node", "name": name, "uid": uid});
     json!({
         "apiVersion": "coordination.k8s.io/v1", "kind": "Lease",
@@ -502,9 +507,8 @@ fn new_lease(node: &Value, now: &str) -> Value {
 }
 
 /// Whether a Node has the labels by which pods for other CPUs or systems are kept away.
-fn has_platform(node: &Value) -> bool {
-    let labels = &node["metadata"]["labels"];
-    labels[well_known::OS] == "linux" && labels[well_known::ARCH] == ARCH
+fn has_platform(node: &ObjectMeta) -> bool {
+    node.labels.get(well_known::OS) == Some("linux") && node.labels.get(well_known::ARCH) == Some(ARCH)
 }
 
 /// Adds the features of the runtime. Without an answer, those that the node reported before stay.
@@ -519,46 +523,37 @@ fn add_features(status: &mut Value, features: Option<&RuntimeFeatures>, before: 
 
 /// Sets the version of the runtime, which may start or be upgraded after the agent. Without an answer, the one that the node reported
 /// before stays.
-fn set_runtime_version(status: &mut Value, version: Option<String>, before: &Value) {
-    const FIELD: &str = "containerRuntimeVersion";
-    let reported = before["nodeInfo"][FIELD].as_str().map(str::to_owned);
-    if let Some(version) = version.or(reported) {
-        status["nodeInfo"][FIELD] = json!(version);
+fn set_runtime_version(status: &mut Value, version: Option<String>, before: &ReportedStatus) {
+    if let Some(version) = version.as_ref().or(before.runtime_version.as_ref()) {
+        status["nodeInfo"]["containerRuntimeVersion"] = json!(version);
     }
 }
 
 /// Makes extended resources allocatable that other components have added to the node's capacity, and removes those that they have
 /// removed from it. `own`: the capacity that the agent knows; `before`: the present status.
-fn add_extended_resources(allocatable: &mut Value, own: &Value, before: &Value) {
-    let present = |list: &str| before[list].as_object().into_iter().flatten();
-    for (name, _) in present("allocatable").filter(|(name, _)| is_extended_resource(name)) {
+fn add_extended_resources(allocatable: &mut Value, own: &Value, before: &ReportedStatus) {
+    let [listed, capacity] =
+        [&before.allocatable, &before.capacity].map(|list| list.as_object().into_iter().flatten());
+    for (name, _) in listed.filter(|(name, _)| is_extended_resource(name)) {
         // Null removes a field.
         allocatable[name] = Value::Null;
     }
-    for (name, amount) in present("capacity").filter(|(name, _)| own.get(name).is_none()) {
+    for (name, amount) in capacity.filter(|(name, _)| own.get(name).is_none()) {
         allocatable[name] = amount.clone();
     }
 }
 
-/// The status without times that change at every update.
-fn without_heartbeat(status: &Value) -> Value {
-    let mut out = status.clone();
-    for c in out["conditions"].as_array_mut().into_iter().flatten() {
-        if let Some(m) = c.as_object_mut() {
-            m.remove("lastHeartbeatTime");
-            m.remove("lastTransitionTime");
-        }
-    }
-    if let Some(list) = out["conditions"].as_array_mut() {
-        list.retain(|c| {
-            matches!(
-                c["type"].as_str(),
-                Some("Ready" | "MemoryPressure" | "DiskPressure" | "PIDPressure" | SHORT_SHUTDOWN)
-            )
-        });
-        list.sort_by_key(|c| c["type"].as_str().unwrap_or_default().to_owned());
-    }
-    out
+/// A status without the times that change at every update.
+#[derive(PartialEq)]
+struct Comparable {
+    conditions: Vec<skep_views::Condition>,
+    rest: Value,
+}
+
+fn without_heartbeat(status: &Value) -> Comparable {
+    let mut rest = status.clone();
+    let conditions: Box<[_]> = FromTree::from_tree(&rest["conditions"].take());
+    Comparable { conditions: own_conditions(&conditions), rest }
 }
 
 #[cfg(test)]
@@ -588,7 +583,10 @@ mod tests {
 
     #[test]
     fn lease_is_removed_together_with_its_node() {
-        let lease = new_lease(&json!({"metadata": {"name": "n", "uid": "u"}}), "2026-05-01T12:00:00.000000Z");
+        let lease = new_lease(
+            &ObjectMeta::from_tree(&json!({"name": "n", "uid": "u"})),
+            "2026-05-01T12:00:00.000000Z",
+        );
         let owner = json!({"apiVersion": "v1", "kind": "Node", "name": "n", "uid": "u"});
         assert_eq!(lease["metadata"]["ownerReferences"], json!([owner]));
         assert_eq!(lease["spec"]["holderIdentity"], "n");
@@ -596,9 +594,11 @@ mod tests {
 
     #[test]
     fn labels_of_the_platform_are_restored_if_somebody_changes_them() {
-        let node = |os: &str, arch: &str| json!({"metadata": {"labels": {"kubernetes.io/os": os, "kubernetes.io/arch": arch}}});
+        let node = |os: &str, arch: &str| {
+            ObjectMeta::from_tree(&json!({"labels": {"kubernetes.io/os": os, "kubernetes.io/arch": arch}}))
+        };
         assert!(has_platform(&node("linux", ARCH)));
-        let changed = [node("windows", ARCH), node("linux", "s390x"), json!({"metadata": {}})];
+        let changed = [node("windows", ARCH), node("linux", "s390x"), ObjectMeta::default()];
         assert!(!changed.iter().any(has_platform));
     }
 
@@ -621,12 +621,16 @@ mod tests {
     fn extended_resources_of_others_are_allocatable() {
         let (own, mut allocatable) = (json!({"cpu": "2"}), json!({"cpu": "1"}));
         let capacity = json!({"cpu": "3", "example.com/foo": "5"});
-        add_extended_resources(&mut allocatable, &own, &json!({"capacity": capacity}));
+        add_extended_resources(
+            &mut allocatable,
+            &own,
+            &ReportedStatus::from_tree(&json!({"capacity": capacity})),
+        );
         assert_eq!(allocatable, json!({"cpu": "1", "example.com/foo": "5"}));
         let before = json!({"capacity": {"cpu": "3"}, "allocatable": allocatable});
-        add_extended_resources(&mut allocatable, &own, &before);
+        add_extended_resources(&mut allocatable, &own, &ReportedStatus::from_tree(&before));
         assert_eq!(allocatable, json!({"cpu": "1", "example.com/foo": null}), "they have removed it");
-        add_extended_resources(&mut allocatable, &own, &Value::Null);
+        add_extended_resources(&mut allocatable, &own, &ReportedStatus::default());
         assert_eq!(allocatable["cpu"], "1");
     }
 
@@ -649,7 +653,7 @@ mod tests {
         let node = |version: &str| json!({"nodeInfo": {"containerRuntimeVersion": version}});
         let reported = |version: Option<&str>, before: Value| {
             let mut status = node("containerd://2.0.0");
-            set_runtime_version(&mut status, version.map(str::to_owned), &before);
+            set_runtime_version(&mut status, version.map(str::to_owned), &ReportedStatus::from_tree(&before));
             status
         };
         let before = node("containerd://2.1.0");

@@ -9,6 +9,7 @@ use skep_client::{Collection, WriteOptions};
 use skep_macros::dyn_async;
 use skep_object::Status;
 use skep_pods_api_client::Api;
+use skep_views::{View, views};
 use std::collections::HashMap;
 use std::hash::Hash;
 use std::net::IpAddr;
@@ -127,8 +128,26 @@ pub trait Reviews: Send + Sync + 'static {
     async fn access(&self, user: &User, verb: &str, subresource: &str) -> Result<bool, Status>;
 }
 
-fn texts(list: &Value) -> Vec<String> {
-    list.as_array().into_iter().flatten().filter_map(|v| v.as_str().map(str::to_owned)).collect()
+views! {
+    struct TokenReview: View {
+        status: TokenStatus = "status",
+    }
+
+    struct TokenStatus {
+        authenticated: bool = "authenticated",
+        user: ReviewedUser = "user",
+    }
+
+    struct ReviewedUser {
+        name: String = "username",
+        uid: String = "uid",
+        groups: Box<[String]> = "groups",
+        extra: Option<Value> = "extra",
+    }
+
+    struct AccessReview: View {
+        allowed: bool = "status" / "allowed",
+    }
 }
 
 #[dyn_async]
@@ -136,15 +155,10 @@ impl Reviews for Api {
     async fn token(&self, token: &str) -> Result<Option<User>, Status> {
         let reviews = Collection::of("authentication.k8s.io", "v1", "tokenreviews");
         let body = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview", "spec": {"token": token}});
-        let answer = self.client().create(&reviews, body, &WriteOptions::default()).await?.value();
-        let status = &answer["status"];
-        if status["authenticated"] != true {
-            return Ok(None);
-        }
-        let user = &status["user"];
-        let text = |key: &str| user[key].as_str().unwrap_or_default().to_owned();
-        let extra = if user["extra"].is_object() { user["extra"].to_string() } else { String::new() };
-        Ok(Some(User { name: text("username"), uid: text("uid"), groups: texts(&user["groups"]), extra }))
+        let answer = self.client().create(&reviews, body, &WriteOptions::default()).await?;
+        let TokenStatus { authenticated, user } = TokenReview::decode(&answer).status;
+        let extra = user.extra.map(|extra| extra.to_string()).unwrap_or_default();
+        Ok(authenticated.then(|| User { name: user.name, uid: user.uid, groups: user.groups.into(), extra }))
     }
 
     async fn access(&self, user: &User, verb: &str, subresource: &str) -> Result<bool, Status> {
@@ -164,8 +178,8 @@ impl Reviews for Api {
         }
         let body =
             json!({"apiVersion": "authorization.k8s.io/v1", "kind": "SubjectAccessReview", "spec": spec});
-        let answer = self.client().create(&reviews, body, &WriteOptions::default()).await?.value();
-        Ok(answer["status"]["allowed"] == true)
+        let answer = self.client().create(&reviews, body, &WriteOptions::default()).await?;
+        Ok(AccessReview::decode(&answer).allowed)
     }
 }
 

@@ -13,6 +13,7 @@ pub mod query;
 pub mod rates;
 pub mod stats;
 pub mod stream;
+mod summary;
 mod summary_details;
 mod system_containers;
 pub mod tls;
@@ -305,7 +306,7 @@ impl Server {
         let now = jiff::Timestamp::from_second(jiff::Timestamp::now().as_second()).unwrap_or_default();
         let now = now.to_string();
         if only_usage {
-            return json(&stats::summary(&stats, &now));
+            return json(&serde_json::json!(stats::summary(&stats, &now)));
         }
         let cx = self.pods.context().clone();
         volume_stats::add(&mut stats, &cx.volumes).await;
@@ -316,7 +317,7 @@ impl Server {
         let complete = move || {
             let mut summary = stats::summary(&stats, &now);
             summary_details::add(&mut summary, &stats, &cx, images.as_ref(), &now);
-            summary
+            serde_json::json!(summary)
         };
         match tokio::task::spawn_blocking(complete).await {
             Ok(summary) => json(&summary),

@@ -1,6 +1,9 @@
 //! Resource usage of the node and its pods, for metrics and the stats summary.
 
 use super::rates::{Count, Rate, Rates};
+use super::summary::{
+    CgroupSummary, ContainerSummary, Cpu, Memory, NodeSummary, PodSummary, Size, Space, Summary,
+};
 use super::traffic::{self, InterfaceTraffic, NodeInterface};
 use super::{system_containers, volume_stats};
 use crate::cgroup::usage::{self, Usage};
@@ -281,12 +284,35 @@ fn collect(pods: &Pods, stats: skep_pods_runtime::cri::Result<Vec<cri::Container
     out
 }
 
-/// `cpu` of a part of the summary. The window is not in the kubelet's API, whose clients ignore it.
-fn cpu(now: &str, nanos: u64, rate: Option<Rate>) -> Value {
-    json!({
-        "time": now, "usageNanoCores": rate.map(|rate| rate.nano_cores), "usageCoreNanoSeconds": nanos,
-        "usageWindowNanoSeconds": rate.map(|rate| rate.window),
-    })
+/// CPU and memory of a part of the summary.
+fn cgroup(now: &str, start_time: Option<String>, usage: Usage, rate: Option<Rate>) -> CgroupSummary {
+    let cpu = Cpu {
+        time: now.to_owned(),
+        usage_nano_cores: rate.map(|rate| rate.nano_cores),
+        usage_core_nano_seconds: usage.cpu_nanos,
+        usage_window_nano_seconds: rate.map(|rate| rate.window),
+        psi: None,
+    };
+    let memory = Memory {
+        time: now.to_owned(),
+        usage_bytes: usage.memory,
+        working_set_bytes: usage.working_set,
+        rss_bytes: usage.rss,
+        ..Memory::default()
+    };
+    CgroupSummary { start_time, cpu, memory, io: None }
+}
+
+/// CPU time and memory of containers together.
+fn total(containers: &[ContainerStats]) -> Usage {
+    let sum = |of: fn(&ContainerStats) -> u64| containers.iter().map(of).sum();
+    Usage {
+        cpu_nanos: sum(|c| c.cpu_nanos),
+        memory: sum(|c| c.memory),
+        working_set: sum(|c| c.working_set),
+        rss: sum(|c| c.rss),
+        swap: 0,
+    }
 }
 
 /// `swap` of a part of the summary, with what may still be swapped out if there is a limit.
@@ -306,53 +332,40 @@ fn pod_rate(pod: &PodStats) -> Option<Rate> {
 }
 
 /// Response of `/stats/summary`; `now` in RFC 3339.
-pub fn summary(f: &Stats, now: &str) -> Value {
-    let pods: Vec<Value> = f
-        .pods
-        .iter()
-        .map(|pod| {
-            let sum = |of: fn(&ContainerStats) -> u64| pod.containers.iter().map(of).sum::<u64>();
-            let unmeasured = pod.unmeasured.iter().map(|name| json!({"name": name}));
-            let containers = pod.containers.iter().map(|c| container(c, now)).chain(unmeasured);
-            let mut out = json!({
-                "podRef": {"name": pod.name, "namespace": pod.namespace, "uid": pod.uid},
-                "cpu": cpu(now, sum(|c| c.cpu_nanos), pod_rate(pod)),
-                "memory": {"time": now, "usageBytes": sum(|c| c.memory),
-                           "workingSetBytes": sum(|c| c.working_set), "rssBytes": sum(|c| c.rss)},
-                "swap": swap(now, pod.containers.iter().map(|c| c.swap).sum(),
-                             pod.containers.iter().map(|c| c.swap_limit).sum()),
-                "ephemeral-storage": {"time": now, "usedBytes": sum(|c| c.written),
-                                      "inodesUsed": sum(|c| c.inodes)},
-                "containers": containers.collect::<Vec<_>>(),
-            });
-            out["startTime"] = json!(pod.began);
-            if let Some(traffic) = &pod.traffic {
-                out["network"] = traffic::of_pod(now, traffic);
-            }
-            if !pod.volumes.is_empty() {
-                out["volume"] = volume_stats::of_pod(now, &pod.namespace, &pod.volumes);
-            }
-            out
-        })
-        .collect();
-    let (node, [size, free, inodes, inodes_free]) = (&f.node, f.node.disk);
-    json!({
-        "node": {
-            "nodeName": node.name,
-            "startTime": time(node.began),
-            "cpu": cpu(now, node.usage.cpu_nanos, node.rate),
-            "memory": {"time": now, "usageBytes": node.usage.memory,
-                       "workingSetBytes": node.usage.working_set, "rssBytes": node.usage.rss,
-                       "availableBytes": node.capacity.saturating_sub(node.usage.working_set)},
-            "swap": swap(now, Some(node.usage.swap), None),
-            "network": traffic::of_node(now, &node.interfaces),
-            "systemContainers": node.parts.iter().map(|part| system_part(part, now)).collect::<Vec<_>>(),
-            "fs": {"time": now, "capacityBytes": size, "availableBytes": free,
-                   "usedBytes": size.saturating_sub(free), "inodes": inodes, "inodesFree": inodes_free,
-                   "inodesUsed": inodes.saturating_sub(inodes_free)},
-        },
-        "pods": pods,
-    })
+pub(super) fn summary(f: &Stats, now: &str) -> Summary {
+    let (node, [capacity_bytes, available_bytes, inodes, inodes_free]) = (&f.node, f.node.disk);
+    let mut whole = cgroup(now, time(node.began), node.usage, node.rate);
+    whole.memory.available_bytes = Some(node.capacity.saturating_sub(node.usage.working_set));
+    let node = NodeSummary {
+        node_name: node.name.clone(),
+        cgroup: whole,
+        swap: swap(now, Some(node.usage.swap), None),
+        network: traffic::of_node(now, &node.interfaces),
+        system_containers: node.parts.iter().map(|part| system_part(part, now)).collect(),
+        fs: Space::whole(now, Some(Size { capacity_bytes, available_bytes, inodes, inodes_free })),
+        ..NodeSummary::default()
+    };
+    Summary { node, pods: f.pods.iter().map(|pod| pod_part(pod, now)).collect() }
+}
+
+fn pod_part(pod: &PodStats, now: &str) -> PodSummary {
+    let all = || pod.containers.iter();
+    let unmeasured = |name: &String| ContainerSummary { name: name.clone(), ..ContainerSummary::default() };
+    PodSummary {
+        pod_ref: json!({"name": pod.name, "namespace": pod.namespace, "uid": pod.uid}),
+        cgroup: cgroup(now, pod.began.clone(), total(&pod.containers), pod_rate(pod)),
+        swap: swap(now, all().map(|c| c.swap).sum(), all().map(|c| c.swap_limit).sum()),
+        containers: all().map(|c| container(c, now)).chain(pod.unmeasured.iter().map(unmeasured)).collect(),
+        network: pod.traffic.as_ref().map(|traffic| traffic::of_pod(now, traffic)),
+        volume: volume_stats::of_pod(now, &pod.namespace, &pod.volumes),
+        ephemeral_storage: Space::used(
+            now,
+            None,
+            all().map(|c| c.written).sum(),
+            all().map(|c| c.inodes).sum(),
+        ),
+        process_stats: None,
+    }
 }
 
 /// Converts seconds since the epoch to RFC 3339; `None` for 0.
@@ -360,26 +373,19 @@ fn time(seconds: i64) -> Option<String> {
     jiff::Timestamp::from_second(seconds).ok().filter(|_| seconds > 0).map(|t| t.to_string())
 }
 
-fn system_part(part: &SystemContainerStats, now: &str) -> Value {
-    let usage = part.usage;
-    json!({
-        "name": part.name,
-        "startTime": time(part.began),
-        "cpu": cpu(now, usage.cpu_nanos, part.rate),
-        "memory": {"time": now, "usageBytes": usage.memory, "workingSetBytes": usage.working_set,
-                   "rssBytes": usage.rss},
-    })
+fn system_part(part: &SystemContainerStats, now: &str) -> ContainerSummary {
+    let cgroup = Some(cgroup(now, time(part.began), part.usage, part.rate));
+    ContainerSummary { name: part.name.to_owned(), cgroup, ..ContainerSummary::default() }
 }
 
-fn container(c: &ContainerStats, now: &str) -> Value {
-    json!({
-        "name": c.name,
-        "startTime": time(c.began / 1_000_000_000),
-        "cpu": cpu(now, c.cpu_nanos, c.rate),
-        "memory": {"time": now, "usageBytes": c.memory, "workingSetBytes": c.working_set, "rssBytes": c.rss},
-        "swap": swap(now, c.swap, c.swap_limit),
-        "rootfs": {"time": now, "usedBytes": c.written, "inodesUsed": c.inodes},
-    })
+fn container(c: &ContainerStats, now: &str) -> ContainerSummary {
+    ContainerSummary {
+        name: c.name.clone(),
+        cgroup: Some(cgroup(now, time(c.began / 1_000_000_000), total(std::slice::from_ref(c)), c.rate)),
+        swap: Some(swap(now, c.swap, c.swap_limit)),
+        rootfs: Some(Space::used(now, None, c.written, c.inodes)),
+        logs: None,
+    }
 }
 
 #[cfg(test)]
@@ -440,7 +446,7 @@ pub(super) mod tests {
     fn summary_contains_cpu_and_memory() {
         let (mut stats, rates) = (sample(), Rates::default());
         add_rates(&mut stats, &rates, 120_000_000_000, 0);
-        let first = summary(&stats, "2026-01-02T00:00:00Z");
+        let first = json!(summary(&stats, "2026-01-02T00:00:00Z"));
         // Nine seconds of CPU time in the minute since boot.
         assert_eq!(first["node"]["cpu"]["usageNanoCores"], 150_000_000);
         assert_eq!(first["node"]["cpu"]["usageWindowNanoSeconds"], 60_000_000_000_u64);
@@ -451,7 +457,7 @@ pub(super) mod tests {
         stats.node.usage.cpu_nanos += 1_000_000_000;
         // The clock was set meanwhile.
         add_rates(&mut stats, &rates, 130_000_000_000, 60_000_000_000);
-        let it = summary(&stats, "2026-01-02T00:00:00Z");
+        let it = json!(summary(&stats, "2026-01-02T00:00:00Z"));
         let (node, pod) = (&it["node"], &it["pods"][0]);
         assert_eq!(node["cpu"]["usageNanoCores"], 100_000_000);
         assert_eq!(node["memory"]["rssBytes"], 3000);
@@ -470,7 +476,7 @@ pub(super) mod tests {
 
     #[test]
     fn summary_contains_totals() {
-        let it = summary(&sample(), "2026-01-02T00:00:00Z");
+        let it = json!(summary(&sample(), "2026-01-02T00:00:00Z"));
         assert_eq!(it["node"]["memory"]["availableBytes"], 6000);
         assert_eq!(it["node"]["fs"]["usedBytes"], 60);
         assert_eq!(it["node"]["startTime"], "1970-01-01T00:01:00Z");
@@ -489,7 +495,7 @@ pub(super) mod tests {
         assert_eq!(pod["containers"][1]["startTime"], Value::Null);
         let mut partly = sample();
         partly.pods[0].unmeasured.push("c".into());
-        let it = summary(&partly, "2026-01-02T00:00:00Z");
+        let it = json!(summary(&partly, "2026-01-02T00:00:00Z"));
         assert_eq!(it["pods"][0]["containers"][2], json!({"name": "c"}));
     }
 
@@ -499,7 +505,7 @@ pub(super) mod tests {
         stats.pods.push(PodStats { uid: "host-network".into(), ..PodStats::default() });
         let traffic = InterfaceTraffic { received_bytes: 70, sent_bytes: 20, ..InterfaceTraffic::default() };
         stats.add_traffic(&HashMap::from([("u".to_owned(), traffic), ("deleted".to_owned(), traffic)]));
-        let it = summary(&stats, "2026-01-02T00:00:00Z");
+        let it = json!(summary(&stats, "2026-01-02T00:00:00Z"));
         let eth0 = json!({"name": "eth0", "rxBytes": 70, "txBytes": 20});
         assert_eq!(it["pods"][0]["network"]["interfaces"], json!([eth0]));
         assert_eq!(it["pods"][0]["network"]["rxBytes"], 70);

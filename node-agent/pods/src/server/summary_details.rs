@@ -1,6 +1,7 @@
 //! Parts of the stats summary that come from the kernel and from file systems, not from the container runtime.
 
 use super::stats::Stats;
+use super::summary::{CgroupSummary, Size, Space, Summary, VolumeSummary};
 use crate::cgroup::Cgroups;
 use crate::cgroup::usage::number;
 use crate::workers::context::Context;
@@ -69,70 +70,47 @@ fn read(cgroups: &Cgroups, path: &str) -> CgroupDetails {
 }
 
 /// Adds what is known of a cgroup to its part of the summary.
-fn add_cgroup(part: &mut Value, found: CgroupDetails, now: &str) {
+fn add_cgroup(part: &mut CgroupSummary, found: CgroupDetails, now: &str) {
     let [cpu, memory, io] = found.stalls;
-    if let Some(stalls) = cpu {
-        part["cpu"]["psi"] = stalls;
-    }
-    if let Some(stalls) = memory {
-        part["memory"]["psi"] = stalls;
-    }
-    if let Some(stalls) = io {
-        part["io"] = json!({"time": now, "psi": stalls});
-    }
-    if let Some([all, major]) = found.faults {
-        part["memory"]["pageFaults"] = all.into();
-        part["memory"]["majorPageFaults"] = major.into();
-    }
-    if let (Some(limit), Some(used)) = (found.memory_limit, part["memory"]["workingSetBytes"].as_u64()) {
-        part["memory"]["availableBytes"] = limit.saturating_sub(used).into();
+    (part.cpu.psi, part.memory.psi) = (cpu, memory);
+    part.io = io.map(|stalls| json!({"time": now, "psi": stalls}));
+    (part.memory.page_faults, part.memory.major_page_faults) =
+        found.faults.map(|[all, major]| (all, major)).unzip();
+    if let Some(limit) = found.memory_limit {
+        part.memory.available_bytes = Some(limit.saturating_sub(part.memory.working_set_bytes));
     }
 }
 
 /// Size and free space of a file system.
-fn file_system(path: &Path, now: &str) -> Value {
-    let Ok(found) = statvfs(path) else { return json!({"time": now}) };
+fn file_system(path: &Path) -> Option<Size> {
+    let found = statvfs(path).ok()?;
     let bytes = |blocks: u64| blocks.saturating_mul(found.fragment_size());
-    json!({
-        "time": now, "capacityBytes": bytes(found.blocks()), "availableBytes": bytes(found.blocks_available()),
-        "inodes": found.files(), "inodesFree": found.files_available(),
+    Some(Size {
+        capacity_bytes: bytes(found.blocks()),
+        available_bytes: bytes(found.blocks_available()),
+        inodes: found.files(),
+        inodes_free: found.files_available(),
     })
-}
-
-/// `system` with the space that something uses there.
-fn used(system: &Value, bytes: u64, inodes: u64) -> Value {
-    let mut out = system.clone();
-    out["usedBytes"] = bytes.into();
-    out["inodesUsed"] = inodes.into();
-    out
 }
 
 /// Adds the volumes that end with the pod, which are in this folder. Returns what they use of `disk`.
 fn add_volumes(
-    part: &mut Value,
+    list: &mut Vec<VolumeSummary>,
     folder: &Path,
     volumes: &BTreeMap<String, DiskUsage>,
-    disk: &Value,
+    disk: Option<Size>,
     now: &str,
 ) -> DiskUsage {
     let mut sum = DiskUsage::default();
-    let mut list = part["volume"].as_array().cloned().unwrap_or_default();
     for (name, usage) in volumes {
         sum += *usage;
-        let mut volume = if usage.inodes > 0 {
-            used(disk, usage.bytes, usage.inodes)
+        let space = if usage.inodes > 0 {
+            Space::used(now, disk, usage.bytes, usage.inodes)
         } else {
             // An emptyDir in memory has a file system of its own.
-            let system = file_system(&folder.join("kubernetes.io~empty-dir").join(name), now);
-            let number = |name: &str| system[name].as_u64().unwrap_or(0);
-            let bytes = number("capacityBytes").saturating_sub(number("availableBytes"));
-            used(&system, bytes, number("inodes").saturating_sub(number("inodesFree")))
+            Space::whole(now, file_system(&folder.join("kubernetes.io~empty-dir").join(name)))
         };
-        volume["name"] = name.as_str().into();
-        list.push(volume);
-    }
-    if !list.is_empty() {
-        part["volume"] = list.into();
+        list.push(VolumeSummary { name: name.clone(), pvc_ref: None, space });
     }
     sum
 }
@@ -146,50 +124,52 @@ fn log_files(folder: &Path) -> (u64, u64) {
 
 /// Adds the details to a summary of `stats`. Blocks for some milliseconds. `images`: the runtime's usage of its file system.
 pub(super) fn add(
-    summary: &mut Value,
+    summary: &mut Summary,
     stats: &Stats,
     cx: &Context,
     images: Option<&cri::FilesystemUsage>,
     now: &str,
 ) {
     let (cgroups, node) = (&*cx.cgroups, &*cx.node);
-    let disk = file_system(&node.data_dir, now);
+    let disk = file_system(&node.data_dir);
     let image_dir = images.and_then(|usage| usage.fs_id.as_ref()).map(|id| Path::new(&id.mountpoint));
-    let image_disk = image_dir.map_or_else(|| json!({"time": now}), |path| file_system(path, now));
-    let whole = &mut summary["node"];
-    add_cgroup(whole, read(cgroups, &node.cgroup), now);
+    let image_disk = image_dir.and_then(file_system);
+    let whole = &mut summary.node;
+    add_cgroup(&mut whole.cgroup, read(cgroups, &node.cgroup), now);
     if let Some(usage) = images {
         let value = |value: &Option<cri::UInt64Value>| value.as_ref().map_or(0, |value| value.value);
-        let system = used(&image_disk, value(&usage.used_bytes), value(&usage.inodes_used));
-        whole["runtime"] = json!({"imageFs": system, "containerFs": system});
+        let system = Space::used(now, image_disk, value(&usage.used_bytes), value(&usage.inodes_used));
+        whole.runtime = Some(json!({"imageFs": system, "containerFs": system}));
     }
     if let Some(pids) = pids() {
         let existing = pids.capacity.saturating_sub(pids.available);
-        whole["rlimit"] = json!({"time": now, "maxpid": pids.capacity, "curproc": existing});
+        whole.rlimit = Some(json!({"time": now, "maxpid": pids.capacity, "curproc": existing}));
     }
-    let system = whole["systemContainers"].as_array_mut().into_iter().flatten().zip(&stats.node.parts);
+    let system =
+        whole.system_containers.iter_mut().filter_map(|part| part.cgroup.as_mut()).zip(&stats.node.parts);
     for (part, known) in system.filter(|(_, known)| !known.cgroup.is_empty()) {
         add_cgroup(part, read(cgroups, &known.cgroup), now);
     }
-    for (part, pod) in summary["pods"].as_array_mut().into_iter().flatten().zip(&stats.pods) {
-        add_cgroup(part, read(cgroups, &pod.cgroup), now);
+    for (part, pod) in summary.pods.iter_mut().zip(&stats.pods) {
+        add_cgroup(&mut part.cgroup, read(cgroups, &pod.cgroup), now);
         let logs = node.pod_logs(&pod.namespace, &pod.name, &pod.uid);
         let folder = node.pod_dir(&pod.uid).join("volumes");
-        let DiskUsage { mut bytes, mut inodes } = add_volumes(part, &folder, &pod.ephemeral, &disk, now);
+        let DiskUsage { mut bytes, mut inodes } =
+            add_volumes(&mut part.volume, &folder, &pod.ephemeral, disk, now);
         let mut processes = 0;
-        for (own, c) in part["containers"].as_array_mut().into_iter().flatten().zip(&pod.containers) {
-            add_cgroup(own, read(cgroups, &c.cgroup), now);
+        for (own, c) in part.containers.iter_mut().zip(&pod.containers) {
+            add_cgroup(own.cgroup.get_or_insert_default(), read(cgroups, &c.cgroup), now);
             let (size, count) = log_files(&logs.join(&c.name));
-            own["rootfs"] = used(&image_disk, c.written, c.inodes);
-            own["logs"] = used(&disk, size, count);
+            own.rootfs = Some(Space::used(now, image_disk, c.written, c.inodes));
+            own.logs = Some(Space::used(now, disk, size, count));
             bytes += c.written + size;
             inodes += c.inodes + count;
             processes +=
                 cgroups.read("pids", &c.cgroup, "cgroup.procs").map_or(0, |text| text.lines().count());
         }
-        part["ephemeral-storage"] =
-            used(&disk, bytes + pod.other_files.bytes, inodes + pod.other_files.inodes);
-        part["process_stats"] = json!({"process_count": processes});
+        part.ephemeral_storage =
+            Space::used(now, disk, bytes + pod.other_files.bytes, inodes + pod.other_files.inodes);
+        part.process_stats = Some(json!({"process_count": processes}));
     }
 }
 
@@ -213,15 +193,17 @@ mod tests {
     fn memory_is_available_up_to_the_limit() {
         let details =
             |memory_limit| CgroupDetails { memory_limit, faults: Some([5, 1]), ..CgroupDetails::default() };
-        let usage = json!({"cpu": {}, "memory": {"workingSetBytes": 30}});
-        let mut part = usage.clone();
-        add_cgroup(&mut part, details(Some(100)), "t");
-        let memory =
-            json!({"workingSetBytes": 30, "availableBytes": 70, "pageFaults": 5, "majorPageFaults": 1});
-        assert_eq!(part, json!({"cpu": {}, "memory": memory}));
-        let mut part = usage;
-        let stalls = [None, None, stalls(PRESSURE)];
-        add_cgroup(&mut part, CgroupDetails { stalls, ..details(None) }, "t");
+        let added = |found| {
+            let mut part = CgroupSummary::default();
+            part.memory.working_set_bytes = 30;
+            add_cgroup(&mut part, found, "t");
+            json!(part)
+        };
+        let memory = json!({"time": "", "usageBytes": 0, "rssBytes": 0,
+            "workingSetBytes": 30, "availableBytes": 70, "pageFaults": 5, "majorPageFaults": 1});
+        let expected = json!({"startTime": null, "cpu": CgroupSummary::default().cpu, "memory": memory});
+        assert_eq!(added(details(Some(100))), expected);
+        let part = added(CgroupDetails { stalls: [None, None, stalls(PRESSURE)], ..details(None) });
         assert_eq!(part["memory"].get("availableBytes"), None);
         assert_eq!((&part["io"]["time"], &part["io"]["psi"]["some"]["total"]), (&json!("t"), &json!(4200)));
     }
@@ -233,24 +215,25 @@ mod tests {
         let data = DiskUsage { bytes: 4096, inodes: 2 };
         let volumes =
             BTreeMap::from([("data".to_owned(), data), ("memory".to_owned(), DiskUsage::default())]);
-        let mut part = json!({"volume": [{"name": "claimed"}]});
-        let disk = json!({"time": "t", "capacityBytes": 7});
-        assert_eq!(add_volumes(&mut part, dir.path(), &volumes, &disk, "t"), data);
-        let expected =
-            json!({"time": "t", "capacityBytes": 7, "usedBytes": 4096, "inodesUsed": 2, "name": "data"});
-        assert_eq!((&part["volume"][0]["name"], &part["volume"][1]), (&json!("claimed"), &expected));
-        let memory = &part["volume"][2];
+        let mut list = vec![VolumeSummary { name: "claimed".into(), ..VolumeSummary::default() }];
+        let disk = Some(Size { capacity_bytes: 7, ..Size::default() });
+        assert_eq!(add_volumes(&mut list, dir.path(), &volumes, disk, "t"), data);
+        let expected = json!({"time": "t", "capacityBytes": 7, "availableBytes": 0, "inodes": 0, "inodesFree": 0,
+            "usedBytes": 4096, "inodesUsed": 2, "name": "data"});
+        let list = json!(list);
+        assert_eq!((&list[0]["name"], &list[1]), (&json!("claimed"), &expected));
+        let memory = &list[2];
         assert!(memory["name"] == "memory" && memory["capacityBytes"].as_u64() > Some(7), "{memory}");
-        let mut part = json!({});
-        add_volumes(&mut part, dir.path(), &BTreeMap::new(), &disk, "t");
-        assert_eq!(part, json!({}));
+        let mut part = super::super::summary::PodSummary::default();
+        add_volumes(&mut part.volume, dir.path(), &BTreeMap::new(), disk, "t");
+        assert_eq!(json!(part).get("volume"), None);
     }
 
     #[test]
     fn this_machine_has_page_faults() {
         let found = read(&Cgroups::default(), "/");
         assert!(found.faults.is_some_and(|[all, major]| all > major), "{found:?}");
-        let system = used(&file_system(Path::new("/"), "t"), 3, 1);
+        let system = json!(Space::used("t", file_system(Path::new("/")), 3, 1));
         assert!(system["capacityBytes"].as_u64() > Some(3) && system["usedBytes"] == 3, "{system}");
     }
 }

@@ -1,11 +1,12 @@
 //! Space in the volumes of pods: metrics with the kubelet's names, and parts of the stats summary.
 
 use super::stats::Stats;
+use super::summary::{Size, Space, VolumeSummary};
 use crate::eviction::Meter;
 use crate::workers::Pods;
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::Pod;
-use serde_json::{Value, json};
+use serde_json::json;
 use skep_metrics::{Exposition, Kind};
 use skep_pods_volumes::{VolumeUsage, Volumes};
 use std::collections::BTreeSet;
@@ -30,13 +31,15 @@ pub(super) async fn add(stats: &mut Stats, volumes: &Volumes) {
 }
 
 /// `volume` of a pod in the summary.
-pub(super) fn of_pod(now: &str, namespace: &str, volumes: &[VolumeUsage]) -> Value {
+pub(super) fn of_pod(now: &str, namespace: &str, volumes: &[VolumeUsage]) -> Vec<VolumeSummary> {
     let volume = |v: &VolumeUsage| {
-        json!({
-            "time": now, "name": v.name, "pvcRef": {"name": v.claim, "namespace": namespace},
-            "capacityBytes": v.capacity, "availableBytes": v.available, "usedBytes": v.used,
-            "inodes": v.inodes, "inodesFree": v.inodes_free, "inodesUsed": v.inodes.saturating_sub(v.inodes_free),
-        })
+        let (inodes, inodes_free) = (v.inodes, v.inodes_free);
+        let size = Size { capacity_bytes: v.capacity, available_bytes: v.available, inodes, inodes_free };
+        VolumeSummary {
+            name: v.name.clone(),
+            pvc_ref: Some(json!({"name": v.claim, "namespace": namespace})),
+            space: Space::used(now, Some(size), v.used, inodes.saturating_sub(inodes_free)),
+        }
     };
     volumes.iter().map(volume).collect()
 }
@@ -94,7 +97,7 @@ mod tests {
             );
             assert_eq!(text.lines().filter(|one| *one == line).count(), 1, "{line} in {text}");
         }
-        let volume = &summary(&stats, "2026-01-02T00:00:00Z")["pods"][0]["volume"][0];
+        let volume = &json!(summary(&stats, "2026-01-02T00:00:00Z"))["pods"][0]["volume"][0];
         assert_eq!(volume["pvcRef"], json!({"name": "data-web-0", "namespace": "d"}));
         assert_eq!((&volume["usedBytes"], &volume["inodesUsed"]), (&json!(60), &json!(6)));
     }

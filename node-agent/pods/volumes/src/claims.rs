@@ -6,6 +6,7 @@ use super::local::Filling;
 use super::{Volumes, device_links};
 use crate::core::csi::layout;
 use crate::core::persistent::{ClaimReference, ClaimedVolume, PersistentVolume, Source, check_mode};
+use crate::core::views::Claim;
 use k8s_openapi::api::core::v1::{Pod, Volume};
 use skep_pods_lifecycle::pod::admit::{NodeView, is_critical};
 use skep_pods_lifecycle::pod::sandbox::id;
@@ -124,7 +125,7 @@ impl Volumes {
     ) -> Result<PersistentVolume, String> {
         let namespace = id(pod).namespace;
         let failed = |why: String| format!("error processing PVC {namespace}/{}: {why}", reference.name);
-        let claim = self.api.claim(namespace, &reference.name).await;
+        let claim = self.api.claim::<Claim>(namespace, &reference.name).await;
         let claim =
             claim.map_err(|e| failed(format!("failed to fetch PVC from API server: {}", e.message)))?;
         let name = reference.check(pod, &claim).map_err(failed)?;

@@ -3,10 +3,11 @@
 use super::{Volumes, disk};
 use crate::core::csi::expansion::{Failure, begun, due, failed, finished, requested};
 use crate::core::persistent::ClaimedVolume;
+use crate::core::views::{Claim, VolumeDetails};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
-use serde_json::Value;
 use skep_pods_lifecycle::pod::sandbox::id;
+use skep_views::FromTree;
 use std::fs;
 use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
@@ -45,22 +46,22 @@ impl Volumes {
     async fn grow_volume(&self, pod: &Pod, claimed: ClaimedVolume) -> Result<(), String> {
         let (namespace, name, volume_name) =
             (id(pod).namespace, claimed.claim.clone(), claimed.volume.clone());
-        let claim = self.api.claim(namespace, &name).await.map_err(|status| status.message.clone())?;
+        let claim =
+            self.api.claim::<Claim>(namespace, &name).await.map_err(|status| status.message.clone())?;
         if due(&claim, requested(&claim)).is_none() {
             return Ok(());
         }
         let volume = self.api.persistent_volume(&volume_name).await;
-        let volume = volume.map_err(|status| status.message.clone())?;
-        let text = |pointer: &str| volume.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
+        let spec = VolumeDetails::from_tree(&volume.map_err(|status| status.message.clone())?).spec;
         // An administrator enlarges the disk first, and then says so in the PersistentVolume.
-        let capacity = text("/spec/capacity/storage");
+        let capacity = spec.capacity.as_str();
         if due(&claim, capacity).is_none() {
             return Ok(());
         }
         if let Some(patch) = begun(&claim) {
             self.patch_claim(namespace, &name, patch).await?;
         }
-        let source = text("/spec/local/path").to_owned();
+        let source = spec.local.unwrap_or_default().path;
         let grown = tokio::task::spawn_blocking(move || grow(Path::new(&source), &claimed)).await;
         if let Err(error) = grown.map_err(|error| error.to_string()).flatten() {
             let why = format!("NodeExpandVolume failed for volume {volume_name:?} : {error}");

@@ -3,17 +3,29 @@
 use crate::pem;
 use k8s_openapi::api::core::v1::ClusterTrustBundleProjection;
 use parking_lot::Mutex;
-use serde_json::{Value, json};
+use serde_json::json;
 use skep_client::{Collection, Informer};
 use skep_object::LabelSelector;
-use skep_object::json::text;
 use skep_pods_api_client::Api;
+use skep_views::{Text, View, views};
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 /// How long the setup of a volume waits for the first list of bundles.
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
+
+views! {
+    struct Bundle: View {
+        name: Text = "metadata" / "name",
+        spec: BundleSpec = "spec",
+    }
+
+    struct BundleSpec {
+        signer: Text = "signerName",
+        anchors: Text = "trustBundle",
+    }
+}
 
 /// The cluster's ClusterTrustBundles, which are watched only while a pod of the node needs them. Clones share them.
 #[derive(Clone, Default)]
@@ -57,10 +69,10 @@ impl TrustBundles {
 }
 
 /// The bundles of a source: at least one, unless the source is optional.
-fn select(bundles: &Informer, source: &ClusterTrustBundleProjection) -> Result<Vec<Value>, String> {
+fn select(bundles: &Informer, source: &ClusterTrustBundleProjection) -> Result<Vec<Bundle>, String> {
     let (found, problem) = if let Some(name) = &source.name {
         (
-            Vec::from_iter(bundles.get("", name).map(|bundle| bundle.value())),
+            Vec::from_iter(bundles.get("", name).as_deref().map(Bundle::decode)),
             format!("ClusterTrustBundle {name:?} not found: create it"),
         )
     } else {
@@ -68,8 +80,8 @@ fn select(bundles: &Informer, source: &ClusterTrustBundleProjection) -> Result<V
         // A missing selector selects nothing, and an empty one everything.
         let selector = LabelSelector::from_structure(Some(&json!(source.label_selector)));
         let selected = selector.map(|selector| bundles.selected("", &selector)).unwrap_or_default();
-        let decoded = selected.iter().map(|bundle| bundle.value());
-        let found = decoded.filter(|bundle| bundle["spec"]["signerName"] == signer).collect();
+        let decoded = selected.iter().map(|bundle| Bundle::decode(bundle));
+        let found = decoded.filter(|bundle| bundle.spec.signer == signer).collect();
         let problem = format!(
             "combination of signerName and labelSelector matched zero ClusterTrustBundles: create one for the signer {signer:?}, \
              select all of its bundles with `labelSelector: {{}}`"
@@ -83,11 +95,11 @@ fn select(bundles: &Informer, source: &ClusterTrustBundleProjection) -> Result<V
 }
 
 /// Each certificate of the bundles once, in an order that does not depend on the bundles.
-fn merge(bundles: &[Value]) -> Result<String, String> {
+fn merge(bundles: &[Bundle]) -> Result<String, String> {
     let mut anchors = Vec::new();
     for bundle in bundles {
-        let decoded = pem::decode(text(bundle, "/spec/trustBundle"));
-        let name = text(bundle, "/metadata/name");
+        let decoded = pem::decode(&bundle.spec.anchors);
+        let name = &bundle.name;
         anchors
             .extend(decoded.map_err(|why| format!("ClusterTrustBundle {name:?} is not valid PEM: {why}"))?);
     }
@@ -99,6 +111,7 @@ fn merge(bundles: &[Value]) -> Result<String, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::Value;
     use skep_memory_api::Api as Server;
     use skep_object::{Object, Reason};
     use skep_testing::wait;

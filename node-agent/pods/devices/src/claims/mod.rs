@@ -5,7 +5,7 @@ mod health;
 #[cfg(test)]
 mod tests;
 
-use crate::core::device_claims::{ClaimsRecord, FORMAT, PreparedClaim, claims_of};
+use crate::core::device_claims::{ClaimsRecord, FORMAT, PreparedClaim, ResourceClaim, claims_of};
 use crate::core::device_health::HealthReports;
 use crate::core::dra_plugin::{
     Claim, ClaimedDevice, KIND, PrepareBetaRequest, PrepareRequest, UnprepareBetaRequest, UnprepareRequest,
@@ -23,6 +23,7 @@ use skep_pods_lifecycle::pod::sandbox::{PodId, id};
 use skep_pods_plugins::PluginHandler;
 use skep_pods_plugins::grpc::call;
 use skep_pods_plugins::messages::Plugin;
+use skep_views::{Text, View, views};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -31,6 +32,12 @@ use std::time::Duration;
 use tokio::net::UnixStream;
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
+
+views! {
+    struct ResourceSlice: View {
+        driver: Text = "spec" / "driver",
+    }
+}
 
 /// Name of the checkpoint in the agent's data directory.
 const FILE: &str = "device-claims.json";
@@ -219,8 +226,8 @@ impl DeviceClaims {
         let (client, slices) = (self.0.api.client(), Collection::of(GROUP, "v1", "resourceslices"));
         let own = ListOptions::fields(format!("spec.nodeName={}", self.0.api.node()));
         for slice in client.list(&slices, &own).await?.items {
-            let tree = slice.value();
-            let driver = tree["spec"]["driver"].as_str().unwrap_or_default();
+            let driver = ResourceSlice::decode(&slice).driver;
+            let driver = driver.as_str();
             if only.is_some_and(|only| only != driver) || self.is_running(driver).await {
                 continue;
             }
@@ -269,11 +276,11 @@ impl DeviceClaims {
             if is_ready {
                 continue;
             }
-            let claim = self.0.api.resource_claim(namespace, &name).await;
+            let claim = self.0.api.resource_claim::<ResourceClaim>(namespace, &name).await;
             let claim =
                 claim.map_err(|status| format!("cannot read ResourceClaim {name}: {}", status.message))?;
             let wanted = PreparedClaim::read(&claim, uid, is_own)?;
-            let claim = wanted.message(claim["metadata"]["uid"].as_str().unwrap_or_default());
+            let claim = wanted.message(&claim.metadata.uid);
             self.prepare_claim(uid, &claim, &wanted).await?;
         }
         Ok(())

@@ -5,10 +5,29 @@ use super::dra_plugin::{Claim, ClaimedDevice};
 use k8s_openapi::api::core::v1::{Container, Pod, PodExtendedResourceClaimStatus, PodSpec};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use skep_object::device_claims::{PodClaim, allocation, is_reserved_for, pod_claims};
-use skep_object::json::text;
+use skep_object::device_claims::{PodClaim, pod_claims};
+use skep_views::{ObjectMeta, Reference, views};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
+
+views! {
+    /// A ResourceClaim.
+    pub struct ResourceClaim: View {
+        metadata: ObjectMeta = "metadata",
+        status: ClaimStatus = "status",
+    }
+
+    /// What a ResourceClaim has got, and for whom.
+    pub struct ClaimStatus {
+        devices: Option<Box<[AllocatedDevice]>> = "allocation" / "devices" / "results",
+        users: Box<[Reference]> = "reservedFor",
+    }
+
+    /// A device of a ResourceClaim.
+    pub struct AllocatedDevice {
+        driver: String = "driver",
+    }
+}
 
 /// Current format version of [`ClaimsRecord`].
 pub const FORMAT: u32 = 1;
@@ -89,24 +108,23 @@ pub fn claims_of(pod: &Pod) -> Vec<PodClaim> {
 
 impl PreparedClaim {
     /// Reads a claim that a pod uses; its drivers have no devices yet. The error says why the pod may not use it.
-    pub fn read(claim: &Value, pod: &str, is_own: bool) -> Result<Self, String> {
-        let name = text(claim, "/metadata/name");
-        let owners = claim.pointer("/metadata/ownerReferences").and_then(Value::as_array);
-        if is_own && !owners.into_iter().flatten().any(|owner| text(owner, "/uid") == pod) {
+    pub fn read(claim: &ResourceClaim, pod: &str, is_own: bool) -> Result<Self, String> {
+        let name = claim.metadata.name.as_str();
+        if is_own && !claim.metadata.owner_references.iter().any(|owner| owner.uid == pod) {
             return Err(format!("ResourceClaim {name} was not created for this pod"));
         }
-        if !is_reserved_for(claim, pod) {
+        if !claim.status.users.iter().any(|user| user.uid == pod) {
             return Err(format!(
                 "the pod is not allowed to use ResourceClaim {name}: it is not reserved for the pod"
             ));
         }
-        let devices =
-            allocation(claim).and_then(|allocation| allocation.pointer("/devices/results")?.as_array());
-        let Some(devices) = devices else { return Err(format!("ResourceClaim {name} has no devices")) };
+        let Some(devices) = &claim.status.devices else {
+            return Err(format!("ResourceClaim {name} has no devices"));
+        };
         Ok(PreparedClaim {
-            namespace: text(claim, "/metadata/namespace").to_owned(),
+            namespace: claim.metadata.namespace.to_string(),
             name: name.to_owned(),
-            drivers: devices.iter().map(|device| (text(device, "/driver").to_owned(), Vec::new())).collect(),
+            drivers: devices.iter().map(|device| (device.driver.clone(), Vec::new())).collect(),
             ..Self::default()
         })
     }
@@ -241,6 +259,7 @@ impl ClaimsRecord {
 mod tests {
     use super::*;
     use serde_json::json;
+    use skep_views::FromTree;
 
     fn claim() -> Value {
         json!({"metadata": {"name": "c", "namespace": "n", "uid": "u"}, "status": {
@@ -250,19 +269,31 @@ mod tests {
 
     #[test]
     fn pods_use_only_claims_that_are_reserved_for_them() {
-        let read = PreparedClaim::read(&claim(), "a", false).unwrap();
+        let read = PreparedClaim::read(&ResourceClaim::from_tree(&claim()), "a", false).unwrap();
         assert_eq!(read.drivers.keys().collect::<Vec<_>>(), ["d", "e"]);
-        assert!(PreparedClaim::read(&claim(), "b", false).unwrap_err().contains("not reserved"));
-        assert!(PreparedClaim::read(&claim(), "a", true).unwrap_err().contains("was not created for"));
+        assert!(
+            PreparedClaim::read(&ResourceClaim::from_tree(&claim()), "b", false)
+                .unwrap_err()
+                .contains("not reserved")
+        );
+        assert!(
+            PreparedClaim::read(&ResourceClaim::from_tree(&claim()), "a", true)
+                .unwrap_err()
+                .contains("was not created for")
+        );
         let mut free = claim();
         free["status"]["allocation"] = Value::Null;
-        assert!(PreparedClaim::read(&free, "a", false).unwrap_err().contains("has no devices"));
+        assert!(
+            PreparedClaim::read(&ResourceClaim::from_tree(&free), "a", false)
+                .unwrap_err()
+                .contains("has no devices")
+        );
     }
 
     #[test]
     fn drivers_end_the_use_of_a_claim_after_its_last_pod() {
         let mut record = ClaimsRecord::default();
-        let read = PreparedClaim::read(&claim(), "a", false).unwrap();
+        let read = PreparedClaim::read(&ResourceClaim::from_tree(&claim()), "a", false).unwrap();
         assert!(!record.join("u", &read, "a"));
         assert!(!record.is_ready("a", "c"));
         record.complete("u", read.drivers.clone());
@@ -276,8 +307,10 @@ mod tests {
 
     #[test]
     fn a_claim_waits_for_the_release_of_the_one_that_it_replaces() {
-        let (mut record, read) =
-            (ClaimsRecord::default(), PreparedClaim::read(&claim(), "a", false).unwrap());
+        let (mut record, read) = (
+            ClaimsRecord::default(),
+            PreparedClaim::read(&ResourceClaim::from_tree(&claim()), "a", false).unwrap(),
+        );
         record.join("u", &read, "a");
         assert_eq!(record.check_replaced("u", &read), Ok(()));
         assert!(record.check_replaced("v", &read).unwrap_err().contains("different UID u"));
@@ -290,7 +323,7 @@ mod tests {
         let mut record: ClaimsRecord =
             serde_json::from_value(json!({"format": FORMAT, "claims": {}})).unwrap();
         record.adopt("first");
-        let read = PreparedClaim::read(&claim(), "a", false).unwrap();
+        let read = PreparedClaim::read(&ResourceClaim::from_tree(&claim()), "a", false).unwrap();
         record.join("u", &read, "a");
         record.complete("u", read.drivers.clone());
         record.adopt("first");
@@ -309,7 +342,7 @@ mod tests {
         };
         let devices = vec![device(&["big/one"], "x=1"), device(&["small"], "x=2"), device(&[], "x=3")];
         let mut record = ClaimsRecord::default();
-        record.join("u", &PreparedClaim::read(&claim(), "a", false).unwrap(), "a");
+        record.join("u", &PreparedClaim::read(&ResourceClaim::from_tree(&claim()), "a", false).unwrap(), "a");
         record.complete("u", [("d".to_owned(), devices)].into());
         let of = |claims: Value| {
             let pod = serde_json::from_value(json!({"metadata": {"uid": "a"}, "spec": {

@@ -6,6 +6,7 @@ use k8s_cri::v1 as cri;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use skep_object::{go, well_known};
+use skep_views::Secret;
 use std::cmp::Reverse;
 
 /// An object in a namespace.
@@ -71,17 +72,19 @@ impl Keyring {
     }
 
     /// Adds the logins in a Secret; those of other types have none.
-    pub fn add_secret(&mut self, secret: &Value) -> Result<(), String> {
-        let key = match secret["type"].as_str() {
-            Some(well_known::DOCKER_CONFIG_JSON) => ".dockerconfigjson",
-            Some(well_known::DOCKERCFG) => ".dockercfg",
+    pub fn add_secret(&mut self, secret: &Secret) -> Result<(), String> {
+        let key = match secret.kind.as_str() {
+            well_known::DOCKER_CONFIG_JSON => ".dockerconfigjson",
+            well_known::DOCKERCFG => ".dockercfg",
             _ => return Ok(()),
         };
-        let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-        let meta = &secret["metadata"];
-        let owner =
-            Owner { namespace: text(&meta["namespace"]), name: text(&meta["name"]), uid: text(&meta["uid"]) };
-        let data = go::base64(&text(&secret["data"][key])).map_err(|e| format!("{key}: {e}"))?;
+        let meta = &secret.metadata;
+        let owner = Owner {
+            namespace: meta.namespace.to_string(),
+            name: meta.name.to_string(),
+            uid: meta.uid.to_string(),
+        };
+        let data = go::base64(secret.data.get(key).unwrap_or_default()).map_err(|e| format!("{key}: {e}"))?;
         // The message must not quote the contents.
         let file: Value = serde_json::from_slice(&data).map_err(|_| format!("{key} is no valid JSON"))?;
         let logins = if key == ".dockercfg" { &file } else { go::field(&file, "auths") };
@@ -176,6 +179,7 @@ mod tests {
     use super::*;
     use base64::engine::general_purpose::STANDARD as BASE64;
     use serde_json::json;
+    use skep_views::FromTree;
 
     fn secret(kind: &str, key: &str, file: &Value) -> Value {
         let data = BASE64.encode(file.to_string());
@@ -216,7 +220,13 @@ mod tests {
             "https://index.docker.io/v1/": {"auth": auth("hub:x")},
         }});
         let mut keyring = Keyring::default();
-        keyring.add_secret(&secret("kubernetes.io/dockerconfigjson", ".dockerconfigjson", &file)).unwrap();
+        keyring
+            .add_secret(&Secret::from_tree(&secret(
+                "kubernetes.io/dockerconfigjson",
+                ".dockerconfigjson",
+                &file,
+            )))
+            .unwrap();
         assert_eq!(users(&keyring, "r.example/team/app"), ["team", "all", "any"]);
         assert_eq!(users(&keyring, "r.example/other"), ["all", "any"]);
         assert_eq!(users(&keyring, "docker.io/library/busybox"), ["hub"]);
@@ -231,14 +241,21 @@ mod tests {
     fn old_secrets_are_read_and_invalid_ones_named() {
         let mut keyring = Keyring::default();
         let file = json!({"r.example": {"username": "u", "password": "p"}});
-        keyring.add_secret(&secret("kubernetes.io/dockercfg", ".dockercfg", &file)).unwrap();
+        keyring
+            .add_secret(&Secret::from_tree(&secret("kubernetes.io/dockercfg", ".dockercfg", &file)))
+            .unwrap();
         assert_eq!(users(&keyring, "r.example/a"), ["u"]);
-        keyring.add_secret(&secret("Opaque", "x", &file)).unwrap();
+        keyring.add_secret(&Secret::from_tree(&secret("Opaque", "x", &file))).unwrap();
         let file = json!({"r.example": {"auth": "secret"}});
-        let error = keyring.add_secret(&secret("kubernetes.io/dockercfg", ".dockercfg", &file)).unwrap_err();
+        let error = keyring
+            .add_secret(&Secret::from_tree(&secret("kubernetes.io/dockercfg", ".dockercfg", &file)))
+            .unwrap_err();
         assert!(error.contains("r.example") && !error.contains("secret"), "{error}");
         let broken = json!({"type": "kubernetes.io/dockercfg", "data": {".dockercfg": "e3Bhc3N3b3Jk"}});
-        assert_eq!(keyring.add_secret(&broken).unwrap_err(), ".dockercfg is no valid JSON");
+        assert_eq!(
+            keyring.add_secret(&Secret::from_tree(&broken)).unwrap_err(),
+            ".dockercfg is no valid JSON"
+        );
     }
 
     #[test]

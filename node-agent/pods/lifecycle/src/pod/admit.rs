@@ -8,9 +8,10 @@ use super::sysctl::{self, SysctlPattern};
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
 use skep_object::pod::refs;
-use skep_object::scheduling::{RequiredNodeAffinity, host_ports, pod_requests, quantities};
+use skep_object::scheduling::{RequiredNodeAffinity, host_ports, pod_requests};
 use skep_object::taint::{Taint, Toleration, find_untolerated};
 use skep_object::well_known::CACHE_TTL;
+use skep_views::{FromTree, ObjectMeta, views};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Weak};
 
@@ -33,18 +34,30 @@ pub struct NodeView {
     pub cache_ttl: u32,
 }
 
+views! {
+    struct NodeFields {
+        metadata: ObjectMeta = "metadata",
+        taints: Box<[Taint]> = "spec" / "taints",
+        status: NodeStatus = "status",
+    }
+
+    struct NodeStatus {
+        allocatable: Amounts = "allocatable",
+        has_strict_groups: bool = "features" / "supplementalGroupsPolicy",
+    }
+}
+
 impl NodeView {
     /// Reads a Node object.
     pub fn read(node: &Value) -> Self {
-        let labels = node["metadata"]["labels"].as_object().into_iter().flatten();
-        let taints = node["spec"]["taints"].as_array().into_iter().flatten();
-        let cache_ttl = node["metadata"]["annotations"][CACHE_TTL].as_str();
+        let NodeFields { metadata, taints, status } = NodeFields::from_tree(node);
+        let cache_ttl = metadata.annotations.get(CACHE_TTL);
         Self {
-            name: node["metadata"]["name"].as_str().unwrap_or_default().to_owned(),
-            labels: labels.filter_map(|(k, v)| Some((k.as_str().into(), v.as_str()?.into()))).collect(),
-            taints: taints.filter_map(|t| serde_json::from_value(t.clone()).ok()).collect(),
-            allocatable: quantities(node["status"].get("allocatable")),
-            has_strict_groups: node["status"]["features"]["supplementalGroupsPolicy"] == true,
+            name: metadata.name.to_string(),
+            labels: metadata.labels.iter().map(|(key, value)| (key.into(), value.into())).collect(),
+            taints: taints.into(),
+            allocatable: status.allocatable,
+            has_strict_groups: status.has_strict_groups,
             cache_ttl: cache_ttl.and_then(|seconds| seconds.parse().ok()).unwrap_or(0),
         }
     }

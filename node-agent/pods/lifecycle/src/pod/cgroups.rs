@@ -6,6 +6,8 @@ use super::resources::{CgroupSettings, Qos, qos, shares};
 use super::sandbox::Node;
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::Value;
+use skep_views::{FromTree, Text, views};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
@@ -40,15 +42,31 @@ impl FromStr for Driver {
     }
 }
 
+views! {
+    /// The runtimes in containerd's configuration.
+    struct Containerd {
+        runtimes: Runtimes = "containerd",
+    }
+
+    struct Runtimes {
+        default_name: Option<Text> = "defaultRuntimeName",
+        by_name: BTreeMap<Text, Runtime> = "runtimes",
+    }
+
+    struct Runtime {
+        kind: Text = "runtimeType",
+        uses_systemd: bool = "options" / "SystemdCgroup",
+    }
+}
+
 impl Driver {
     /// The driver according to containerd's configuration: the options of its default runtime. Needed for
     /// versions before 2.0, which report it nowhere else; a missing option means false.
     pub fn of_containerd(config: &Value) -> Option<Self> {
-        let runtimes = &config["containerd"];
-        let runtime = &runtimes["runtimes"][runtimes["defaultRuntimeName"].as_str()?];
-        let is_runc = runtime["runtimeType"].as_str()?.starts_with("io.containerd.runc.");
-        let systemd = runtime["options"]["SystemdCgroup"].as_bool().unwrap_or(false);
-        is_runc.then_some(if systemd { Self::Systemd } else { Self::Cgroupfs })
+        let runtimes = Containerd::from_tree(config).runtimes;
+        let runtime = runtimes.by_name.get(runtimes.default_name.as_ref()?)?;
+        let is_runc = runtime.kind.starts_with("io.containerd.runc.");
+        is_runc.then_some(if runtime.uses_systemd { Self::Systemd } else { Self::Cgroupfs })
     }
 }
 

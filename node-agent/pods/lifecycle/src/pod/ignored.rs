@@ -2,6 +2,15 @@
 
 use k8s_cri::v1 as cri;
 use serde_json::Value;
+use skep_views::{FromTree, views};
+
+views! {
+    /// The settings of containerd that make it ignore something.
+    struct Settings {
+        cdi: Option<bool> = "enableCDI",
+        selinux: Option<bool> = "enableSelinux",
+    }
+}
 
 /// What a container asks for, of the things that a runtime may ignore.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -26,14 +35,15 @@ impl Needs {
         if runtime.runtime_name != "containerd" {
             return Ok(());
         }
-        let settings: Value =
+        let config: Value =
             status.info.get("config").and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default();
+        let settings = Settings::from_tree(&config);
         let version = &runtime.runtime_version;
         let why = if self.cdi && numbers(version) < [1, 7, 2] {
             "does not support CDI devices; upgrade containerd to 1.7.2 or later"
-        } else if self.cdi && settings["enableCDI"] == false {
+        } else if self.cdi && settings.cdi == Some(false) {
             "would ignore the CDI devices; set enable_cdi = true in its configuration"
-        } else if self.label && settings["enableSelinux"] == false {
+        } else if self.label && settings.selinux == Some(false) {
             "would ignore seLinuxOptions; install container-selinux, and set enable_selinux = true in its configuration"
         } else {
             return Ok(());

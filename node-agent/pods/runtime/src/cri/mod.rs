@@ -20,6 +20,7 @@ use skep_pods_lifecycle::pod::runtime_features::RuntimeFeatures;
 use skep_pods_lifecycle::pod::runtime_kind::RuntimeKind;
 use skep_pods_lifecycle::pod::spec::{IMAGE_ANNOTATION, MESSAGE_POLICY, NAME_LABEL};
 use skep_pods_plugins::grpc::Client;
+use skep_views::{FromTree, Text, views};
 use std::collections::{HashMap, HashSet};
 use std::io::SeekFrom;
 use std::path::{Path, PathBuf};
@@ -30,6 +31,18 @@ use tokio::fs::File;
 use tokio::io::{AsyncReadExt, AsyncSeekExt};
 use tonic::Code;
 use tonic::transport::Channel;
+
+views! {
+    /// The verbose status of a container.
+    struct ContainerDetails {
+        environment: Option<Box<[Text]>> = "runtimeSpec" / "process" / "env",
+    }
+
+    /// The configuration of the runtime.
+    struct Configuration {
+        sandbox_image: Option<String> = "sandboxImage",
+    }
+}
 
 /// Error of a CRI call.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -299,10 +312,9 @@ impl Runtime {
             .inspect_err(|error| tracing::debug!(id, %error, "cannot read the environment of a container"))
             .ok()?;
         let info: serde_json::Value = serde_json::from_str(out.info.get("info")?).ok()?;
-        let variable = |text: &serde_json::Value| {
-            text.as_str()?.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned()))
-        };
-        info["runtimeSpec"]["process"]["env"].as_array()?.iter().map(variable).collect()
+        let variable =
+            |text: &Text| text.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned()));
+        ContainerDetails::from_tree(&info).environment?.iter().map(variable).collect()
     }
 
     /// Creates and starts a sandbox; returns its id.
@@ -483,7 +495,7 @@ impl Runtime {
 
     /// Name of the sandbox (pause) image, if the runtime reports it.
     pub async fn sandbox_image(&self) -> Option<String> {
-        self.configuration().await.ok()??["sandboxImage"].as_str().map(str::to_owned)
+        Configuration::from_tree(&self.configuration().await.ok()??).sandbox_image
     }
 
     /// Cgroup driver of the runtime, if it reports one: by the call `RuntimeConfig` (containerd since 2.0) or

@@ -4,6 +4,7 @@
 use jiff::Timestamp;
 use k8s_cri::v1::RuntimeCondition;
 use serde_json::{Value, json};
+use skep_views::Condition;
 
 /// Health of the node at one moment.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -26,8 +27,8 @@ pub struct Health {
 pub const SHORT_SHUTDOWN: &str = "ShutdownGracePeriodLimited";
 
 /// The conditions of the Node object; transition times of unchanged conditions are kept.
-pub fn conditions(h: &Health, before: &[Value], now: Timestamp) -> Vec<Value> {
-    let now = Timestamp::from_second(now.as_second()).unwrap_or_default().to_string();
+pub fn conditions(h: &Health, before: &[Condition], now: Timestamp) -> Vec<Value> {
+    let now = Timestamp::from_second(now.as_second()).unwrap_or_default();
     let ready = h.problems.is_empty();
     let rows = [
         (
@@ -67,21 +68,31 @@ pub fn conditions(h: &Health, before: &[Value], now: Timestamp) -> Vec<Value> {
     ];
     let shutdown = match &h.short_shutdown {
         Some(why) => Some((SHORT_SHUTDOWN, true, "DelayNotGranted", why.clone())),
-        None => (before.iter().any(|c| c["type"] == SHORT_SHUTDOWN))
+        None => (before.iter().any(|c| c.kind == SHORT_SHUTDOWN))
             .then(|| (SHORT_SHUTDOWN, false, "DelayGranted", "a shutdown waits as configured".to_owned())),
     };
     rows.into_iter()
         .chain(shutdown)
         .map(|(kind, on, reason, message)| {
             let status = if on { "True" } else { "False" };
-            let old = before.iter().find(|c| c["type"] == kind && c["status"] == status);
-            let since = old.and_then(|c| c["lastTransitionTime"].as_str()).unwrap_or(&now);
+            let old = Condition::find(before, kind, status.into());
+            let since = old.and_then(|c| c.last_transition_time).unwrap_or(now);
             json!({
                 "type": kind, "status": status, "reason": reason, "message": message,
                 "lastHeartbeatTime": now, "lastTransitionTime": since,
             })
         })
         .collect()
+}
+
+/// The conditions that the agent sets, sorted and without their times.
+pub fn own_conditions(all: &[Condition]) -> Vec<Condition> {
+    const OWN: [&str; 5] = ["Ready", "MemoryPressure", "DiskPressure", "PIDPressure", SHORT_SHUTDOWN];
+    let own = all.iter().filter(|c| OWN.contains(&c.kind.as_str()));
+    let mut own: Vec<Condition> =
+        own.map(|c| Condition { last_transition_time: None, ..c.clone() }).collect();
+    own.sort_by(|a, b| a.kind.cmp(&b.kind));
+    own
 }
 
 /// Why the runtime's conditions make the node not ready, and other problems that it reports (reason and
@@ -113,16 +124,21 @@ pub fn of_runtime(conditions: &[RuntimeCondition]) -> (Vec<String>, Vec<(String,
 #[cfg(test)]
 mod tests {
     use super::*;
+    use skep_views::FromTree;
 
     fn condition(kind: &str, status: bool, reason: &str, message: &str) -> RuntimeCondition {
         RuntimeCondition { r#type: kind.into(), status, reason: reason.into(), message: message.into() }
+    }
+
+    fn read(conditions: &[Value]) -> Vec<Condition> {
+        conditions.iter().map(Condition::from_tree).collect()
     }
 
     #[test]
     fn a_short_shutdown_is_a_condition_until_it_is_corrected() {
         let after = |why: Option<&str>, before: &[Value]| {
             let health = Health { short_shutdown: why.map(str::to_owned), ..Health::default() };
-            conditions(&health, before, Timestamp::UNIX_EPOCH).split_off(4)
+            conditions(&health, &read(before), Timestamp::UNIX_EPOCH).split_off(4)
         };
         assert!(after(None, &[]).is_empty());
         let short = after(Some("30 of 60 s"), &[]);
@@ -169,9 +185,9 @@ mod tests {
         let ready = |l: &[Value]| l.iter().find(|c| c["type"] == "Ready").cloned().unwrap();
         assert_eq!(ready(&first)["reason"], "KubeletNotReady");
         assert_eq!(ready(&first)["message"], "x, y");
-        let second = conditions(&Health::default(), &first, t(200));
+        let second = conditions(&Health::default(), &read(&first), t(200));
         assert_eq!(ready(&second)["lastTransitionTime"], "1970-01-01T00:03:20Z");
-        let third = conditions(&Health::default(), &second, t(300));
+        let third = conditions(&Health::default(), &read(&second), t(300));
         assert_eq!(ready(&third)["lastTransitionTime"], "1970-01-01T00:03:20Z");
         assert_eq!(ready(&third)["lastHeartbeatTime"], "1970-01-01T00:05:00Z");
         assert_eq!(third[0]["lastTransitionTime"], "1970-01-01T00:01:40Z");

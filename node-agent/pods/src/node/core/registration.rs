@@ -1,6 +1,7 @@
 //! Labels, taints, addresses and provider ID that a node registers with.
 //! Source: kubelet `options.go` (`ValidateKubeletFlags`), `apis/well_known_labels.go`, `util/taints`, `nodestatus/setters.go`.
 
+use super::reported::ReportedStatus;
 use serde_json::{Value, json};
 use skep_object::selector::{is_label_value, is_qualified_name};
 use skep_object::well_known;
@@ -149,8 +150,8 @@ impl Registration {
     }
 
     /// `status.addresses`, given the present status; `None` if they are not the agent's to set.
-    pub fn addresses(&self, name: &str, ips: &[String], before: &Value) -> Option<Vec<Value>> {
-        if self.has_cloud && before["addresses"].get(0).is_some() {
+    pub fn addresses(&self, name: &str, ips: &[String], before: &ReportedStatus) -> Option<Vec<Value>> {
+        if self.has_cloud && !before.addresses.is_empty() {
             return None;
         }
         let all = ips.iter().map(|ip| ("InternalIP", ip.as_str()));
@@ -166,6 +167,7 @@ impl Registration {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use skep_views::FromTree;
 
     #[test]
     fn accepts_the_labels_that_a_kubelet_may_set() {
@@ -208,11 +210,13 @@ mod tests {
     #[test]
     fn a_cloud_gets_a_tainted_node_and_keeps_its_addresses() {
         let ips = ["10.0.0.1".to_owned(), "fd00::1".to_owned()];
-        let present = json!({"addresses": [{"type": "ExternalIP", "address": "192.0.2.1"}]});
+        let present = ReportedStatus::from_tree(
+            &json!({"addresses": [{"type": "ExternalIP", "address": "192.0.2.1"}]}),
+        );
         let cloud = Registration { has_cloud: true, ..Registration::default() };
         assert_eq!(cloud.spec()["taints"][0]["key"], "node.cloudprovider.kubernetes.io/uninitialized");
         assert_eq!(cloud.provided_ips(&ips).unwrap(), "10.0.0.1,fd00::1");
-        assert_eq!(cloud.addresses("n", &ips, &Value::Null).unwrap().len(), 3);
+        assert_eq!(cloud.addresses("n", &ips, &ReportedStatus::default()).unwrap().len(), 3);
         assert_eq!(cloud.addresses("n", &ips, &present), None);
 
         let own = Registration { external_ips: vec!["192.0.2.2".to_owned()], ..Registration::default() };

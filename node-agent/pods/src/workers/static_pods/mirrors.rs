@@ -9,6 +9,7 @@ use skep_object::Status;
 use skep_pods_api_client::{Api, difference};
 use skep_pods_lifecycle::pod::admit::is_static;
 use skep_pods_lifecycle::pod::sandbox::id;
+use skep_views::{FromTree, Header};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -110,8 +111,8 @@ impl Pods {
         let Some(node) = api.get_node().await? else {
             return Err(Status::unavailable("the node is not registered yet"));
         };
-        let uid = node["metadata"]["uid"].as_str().unwrap_or_default();
-        let object = plan::object(pod, api.node(), uid);
+        let uid = Header::from_tree(&node).metadata.uid;
+        let object = plan::object(pod, api.node(), &uid);
         let collection = Collection::core("pods").within(id(pod).namespace);
         match api.client().create(&collection, object, &WriteOptions::default()).await {
             // The watch has not reported it yet.

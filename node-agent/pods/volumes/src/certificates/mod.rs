@@ -18,6 +18,7 @@ use skep_client::{Collection, CollectionUpdate, Follower, ListOptions, WatchEven
 use skep_object::Status;
 use skep_pods_api_client::Api;
 use skep_pods_lifecycle::pod::sandbox::id;
+use skep_views::{Header, View};
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -238,7 +239,7 @@ impl Renewer {
             };
             let found =
                 found.ok_or_else(|| Failure::Error(format!("{request} was deleted without an answer")))?;
-            match plan::answer(&found.value(), key) {
+            match plan::answer(&plan::Request::decode(&found), key) {
                 Some(Ok(issued)) => return Ok(issued),
                 Some(Err(Refusal { reason, what })) => {
                     return Err(Failure::Refused(Refusal { reason, what: format!("{request} {what}") }));
@@ -252,8 +253,8 @@ impl Renewer {
     async fn create(&self, requests: &Collection, key: &Key) -> Result<String, Status> {
         let account = self.pod.spec.as_ref().and_then(|spec| spec.service_account_name.as_deref());
         let account = self.api.service_account(id(&self.pod).namespace, account.unwrap_or("default")).await?;
-        let node = self.api.client().get(&Collection::core("nodes").object(self.api.node())).await?.value();
-        let body = plan::request(&self.pod, &self.source, &account, &node, key);
+        let node = self.api.client().get(&Collection::core("nodes").object(self.api.node())).await?;
+        let body = plan::request(&self.pod, &self.source, &account, &Header::decode(&node).metadata, key);
         Ok(self.api.client().create(requests, body, &WriteOptions::default()).await?.meta().name.to_string())
     }
 }

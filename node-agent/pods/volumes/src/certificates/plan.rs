@@ -6,13 +6,28 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodCertificateProjection};
 use serde_json::{Value, json};
-use skep_object::conditions;
 use skep_pods_lifecycle::pod::sandbox::id;
+use skep_views::{Condition, ObjectMeta, Text, views};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// A certificate is kept at least this long, so that a signer with a wrong clock causes no flood of requests.
 const SHORTEST_USE: Duration = Duration::from_secs(60);
+
+views! {
+    /// A PodCertificateRequest.
+    pub(super) struct Request: View {
+        created: Option<Timestamp> = "metadata" / "creationTimestamp",
+        status: RequestStatus = "status",
+    }
+
+    pub(super) struct RequestStatus {
+        conditions: Box<[Condition]> = "conditions",
+        chain: Text = "certificateChain",
+        begin_refresh_at: Option<Timestamp> = "beginRefreshAt",
+        not_after: Option<Timestamp> = "notAfter",
+    }
+}
 
 /// The contents of a source's files, by path.
 pub(super) type Files = BTreeMap<String, String>;
@@ -21,8 +36,8 @@ pub(super) type Files = BTreeMap<String, String>;
 pub(super) fn request(
     pod: &Pod,
     source: &PodCertificateProjection,
-    account: &Value,
-    node: &Value,
+    account: &ObjectMeta,
+    node: &ObjectMeta,
     key: &Key,
 ) -> Value {
     let pod = id(pod);
@@ -30,8 +45,8 @@ pub(super) fn request(
     let mut spec = json!({
         "signerName": source.signer_name,
         "podName": pod.name, "podUID": pod.uid,
-        "serviceAccountName": account["metadata"]["name"], "serviceAccountUID": account["metadata"]["uid"],
-        "nodeName": node["metadata"]["name"], "nodeUID": node["metadata"]["uid"],
+        "serviceAccountName": account.name, "serviceAccountUID": account.uid,
+        "nodeName": node.name, "nodeUID": node.uid,
         "stubPKCS10Request": STANDARD.encode(&key.request),
     });
     if let Some(seconds) = source.max_expiration_seconds {
@@ -60,39 +75,37 @@ pub(super) struct Refusal {
 }
 
 /// The signer's answer to a request; `None` while there is none.
-pub(super) fn answer(request: &Value, key: &Key) -> Option<Result<Issued, Refusal>> {
+pub(super) fn answer(request: &Request, key: &Key) -> Option<Result<Issued, Refusal>> {
+    let condition = |kind: &str| request.status.conditions.iter().find(|one| one.kind == kind);
     for (reason, what) in [("Denied", "was denied"), ("Failed", "failed")] {
-        if let Some(condition) = conditions::find(request, reason) {
-            let [cause, message] =
-                ["reason", "message"].map(|name| condition[name].as_str().unwrap_or_default());
+        if let Some(Condition { reason: cause, message, .. }) = condition(reason) {
             return Some(Err(Refusal {
                 reason,
                 what: format!("{what}, reason={cause:?}, message={message:?}"),
             }));
         }
     }
-    conditions::find(request, "Issued")?;
+    condition("Issued")?;
     let unusable =
         |why| Refusal { reason: "Failed", what: format!("was issued, but {why}: correct the signer") };
     Some(issued(request, key).map_err(unusable))
 }
 
-fn issued(request: &Value, key: &Key) -> Result<Issued, &'static str> {
+fn issued(request: &Request, key: &Key) -> Result<Issued, &'static str> {
     const INVALID: &str = "its certificateChain is invalid";
-    let status = &request["status"];
-    let chain = pem::decode(status["certificateChain"].as_str().unwrap_or_default()).map_err(|_| INVALID)?;
+    let status = &request.status;
+    let chain = pem::decode(&status.chain).map_err(|_| INVALID)?;
     let (_, leaf) =
         x509_parser::parse_x509_certificate(chain.first().ok_or(INVALID)?).map_err(|_| INVALID)?;
     if *leaf.public_key().subject_public_key.data != *key.public {
         return Err("its certificate is for another key");
     }
-    let time = |value: &Value| value.as_str()?.parse::<Timestamp>().ok();
-    let after = |field: &str| {
-        let created = time(&request["metadata"]["creationTimestamp"])?;
-        Some(Duration::try_from(time(&status[field])?.duration_since(created)).unwrap_or_default())
+    let after = |time: Option<Timestamp>| {
+        Some(Duration::try_from(time?.duration_since(request.created?)).unwrap_or_default())
     };
-    let (refresh_after, expires_after) =
-        after("beginRefreshAt").zip(after("notAfter")).ok_or("it lacks beginRefreshAt or notAfter")?;
+    let (refresh_after, expires_after) = after(status.begin_refresh_at)
+        .zip(after(status.not_after))
+        .ok_or("it lacks beginRefreshAt or notAfter")?;
     if expires_after.is_zero() {
         return Err("its certificate has expired");
     }

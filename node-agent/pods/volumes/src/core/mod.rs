@@ -2,3 +2,4 @@
 
 pub mod csi;
 pub mod persistent;
+pub mod views;

@@ -2,15 +2,16 @@
 //! mounted. Source: kubelet `desired_state_of_world_populator.go`, `CheckNodeAffinity`.
 
 use super::csi::{CsiRecord, CsiSource, layout};
+use super::views::{Claim, VolumeDetails, VolumeSpec};
 use k8s_openapi::api::core::v1::{NFSVolumeSource, Pod, PodSpec, Volume};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-pub(crate) use skep_object::json::text;
 use skep_object::local_volumes;
 use skep_object::volume::matching::{NodeRef, is_accessible, node_affinity};
 use skep_object::well_known::{PROVISIONED_BY, PVC_PROTECTION};
 use skep_pods_lifecycle::pod::admit::NodeView;
 use skep_pods_lifecycle::pod::sandbox::{PodId, id};
+use skep_views::{FromTree, VolumePhase};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
@@ -38,30 +39,25 @@ impl ClaimReference {
     }
 
     /// Returns the name of the claim's PersistentVolume, or why the pod cannot use the claim.
-    pub fn check<'a>(&self, pod: &Pod, claim: &'a Value) -> Result<&'a str, String> {
-        let deleted = !text(claim, "/metadata/deletionTimestamp").is_empty();
-        let finalizers = claim.pointer("/metadata/finalizers").and_then(Value::as_array);
-        let protected = finalizers.is_some_and(|all| all.iter().any(|one| one == PVC_PROTECTION));
-        if deleted && !protected {
+    pub fn check<'a>(&self, pod: &Pod, claim: &'a Claim) -> Result<&'a str, String> {
+        let is_protected = claim.metadata.finalizers.iter().any(|one| one == PVC_PROTECTION);
+        if claim.metadata.deletion_timestamp.is_some() && !is_protected {
             return Err("PVC is being deleted".into());
         }
-        if text(claim, "/status/phase") != "Bound" {
+        if claim.status.phase != VolumePhase::Bound {
             return Err("PVC is not bound".into());
         }
         let PodId { namespace, name, uid } = id(pod);
-        if self.is_ephemeral && !is_controlled_by(claim, uid) {
+        let is_owner =
+            claim.metadata.owner_references.iter().any(|owner| owner.controller && owner.uid == uid);
+        if self.is_ephemeral && !is_owner {
             return Err(format!("PVC was not created for pod {namespace}/{name} (pod is not owner)"));
         }
-        match text(claim, "/spec/volumeName") {
+        match claim.spec.volume_name.as_str() {
             "" => Err("PVC has empty pvc.Spec.VolumeName".into()),
             volume => Ok(volume),
         }
     }
-}
-
-fn is_controlled_by(object: &Value, uid: &str) -> bool {
-    let owners = object.pointer("/metadata/ownerReferences").and_then(Value::as_array);
-    owners.into_iter().flatten().any(|owner| owner["uid"] == *uid && owner["controller"] == true)
 }
 
 /// What a PersistentVolume is made of.
@@ -166,31 +162,32 @@ const LOCAL: &str = "kubernetes.io~local-volume";
 
 impl PersistentVolume {
     /// Reads a PersistentVolume. Fails if it is not bound to the claim, cannot be used on the node, or has an unsupported type.
-    pub fn read(volume: &Value, claim: &Value, node: &NodeView) -> Result<Self, String> {
-        let name = text(volume, "/metadata/name");
-        if volume.pointer("/spec/claimRef").is_none_or(Value::is_null) {
+    pub fn read(tree: &Value, claim: &Claim, node: &NodeView) -> Result<Self, String> {
+        let VolumeDetails { metadata, spec } = VolumeDetails::from_tree(tree);
+        let name = metadata.name.as_str();
+        let Some(reference) = &spec.claim else {
             return Err(format!("PV {name} has no claimRef: it is not yet bound to the claim"));
-        }
-        let (bound, own) = (text(volume, "/spec/claimRef/uid"), text(claim, "/metadata/uid"));
+        };
+        let (bound, own) = (&reference.uid, &claim.metadata.uid);
         if bound != own {
             return Err(format!(
                 "PV {name} is bound to another claim: its claimRef has uid {bound}, not {own}"
             ));
         }
         let node_ref = NodeRef { name: &node.name, labels: &node.labels };
-        if !is_accessible(node_affinity(volume).as_deref(), node_ref) {
+        if !is_accessible(node_affinity(tree).as_deref(), node_ref) {
             return Err(format!("node affinity of PV {name} does not match node {}", node.name));
         }
         let read = Self {
             name: name.to_owned(),
-            source: source(volume)?,
-            mount_options: strings(volume.pointer("/spec/mountOptions")),
-            is_block: text(volume, "/spec/volumeMode") == "Block",
+            source: source(&spec).ok_or_else(|| unknown_source(tree))?,
+            mount_options: spec.mount_options.to_vec(),
+            is_block: spec.volume_mode == "Block",
             // With several access modes, it is unknown which one the pod wants.
-            is_exclusive: strings(volume.pointer("/spec/accessModes")) == ["ReadWriteOncePod"],
-            has_variable_size: volume.pointer("/spec/local").is_some_and(Value::is_object)
-                && volume["metadata"]["annotations"][PROVISIONED_BY] != local_volumes::PROVISIONER,
-            group: volume["metadata"]["annotations"][GROUP].as_str().and_then(|id| id.parse().ok()),
+            is_exclusive: *spec.access_modes == ["ReadWriteOncePod"],
+            has_variable_size: spec.local.is_some()
+                && metadata.annotations.get(PROVISIONED_BY) != Some(local_volumes::PROVISIONER),
+            group: metadata.annotations.get(GROUP).and_then(|id| id.parse().ok()),
         };
         if read.is_block && !matches!(read.source, Source::Local { .. } | Source::Csi(_)) {
             return Err(format!(
@@ -212,26 +209,24 @@ impl PersistentVolume {
     }
 }
 
-pub(crate) fn strings(list: Option<&Value>) -> Vec<String> {
-    let list = list.and_then(Value::as_array).into_iter().flatten();
-    list.filter_map(|one| one.as_str().map(str::to_owned)).collect()
+fn source(spec: &VolumeSpec) -> Option<Source> {
+    if let Some(local) = &spec.local {
+        let fs_type = local.fs_type.clone().filter(|name| !name.is_empty());
+        Some(Source::Local { path: PathBuf::from(&local.path), fs_type })
+    } else if let Some(host) = &spec.host_path {
+        Some(Source::HostPath { path: PathBuf::from(&host.path), kind: host.kind.clone() })
+    } else if let Some(nfs) = &spec.nfs {
+        Some(Source::Nfs(Export::new(&nfs.server, &nfs.path, nfs.read_only)))
+    } else {
+        CsiSource::of_volume(spec).map(|source| Source::Csi(Box::new(source)))
+    }
 }
 
-fn source(volume: &Value) -> Result<Source, String> {
-    let fields = volume.get("spec").and_then(Value::as_object).into_iter().flatten();
-    let mut sources = fields.filter(|(name, value)| !COMMON.contains(&name.as_str()) && !value.is_null());
-    let Some((kind, source)) = sources.next() else { return Err("PV has no source".into()) };
-    let field = |name: &str| source[name].as_str().unwrap_or_default();
-    match kind.as_str() {
-        "local" => {
-            let fs_type = Some(field("fsType")).filter(|name| !name.is_empty()).map(str::to_owned);
-            Ok(Source::Local { path: field("path").into(), fs_type })
-        }
-        "hostPath" => Ok(Source::HostPath { path: field("path").into(), kind: field("type").to_owned() }),
-        "nfs" => Ok(Source::Nfs(Export::new(field("server"), field("path"), source["readOnly"] == true))),
-        "csi" => Ok(Source::Csi(Box::new(CsiSource::of_volume(volume)))),
-        other => Err(unsupported(other)),
-    }
+/// The error for a PersistentVolume that has none of the supported sources.
+fn unknown_source(volume: &Value) -> String {
+    let mut fields = volume["spec"].as_object().into_iter().flatten();
+    let source = fields.find(|(name, value)| !COMMON.contains(&name.as_str()) && !value.is_null());
+    source.map_or_else(|| "PV has no source".into(), |(kind, _)| unsupported(kind))
 }
 
 /// Checks that containers use a volume as its mode says: in `volumeMounts`, or in `volumeDevices`.
@@ -325,13 +320,13 @@ mod tests {
         pod.spec.as_ref().unwrap().volumes.as_deref().unwrap()
     }
 
-    fn claim(changes: Value) -> Value {
+    fn claim(changes: Value) -> Claim {
         let mut claim = json!({"metadata": {"name": "c", "uid": "1"}, "spec": {"volumeName": "pv"}, "status": {"phase": "Bound"}});
         for (pointer, value) in changes.as_object().unwrap() {
             let (parent, field) = pointer.rsplit_once('/').unwrap();
             claim.pointer_mut(parent).unwrap()[field] = value.clone();
         }
-        claim
+        Claim::from_tree(&claim)
     }
 
     fn volume(spec: Value) -> Value {
@@ -364,7 +359,7 @@ mod tests {
         ] {
             let claim = claim(changes);
             let found = data.check(&pod, &claim);
-            assert_eq!(found.as_deref().map_err(String::as_str), expected, "{claim}");
+            assert_eq!(found.as_deref().map_err(String::as_str), expected, "{claim:?}");
         }
         let scratch = ClaimReference::of(&pod, scratch).unwrap();
         assert_eq!(scratch.name, "web-0-scratch");

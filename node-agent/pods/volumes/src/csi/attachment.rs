@@ -4,11 +4,13 @@ use crate::Volumes;
 use crate::core::csi::attachment::{exceeds_limit, is_listed, metadata, ready};
 use crate::core::csi::request::Texts;
 use crate::core::csi::{CsiRecord, layout};
+use crate::core::views::{Attachment, NodeVolumes};
 use k8s_openapi::api::core::v1::Pod;
-use serde_json::{Value, json};
+use serde_json::json;
 use skep_client::{ClientExt, Collection, Informer, Patch, WriteOptions};
 use skep_pods_lifecycle::pod::admit::Rejection;
 use skep_pods_lifecycle::pod::sandbox::{PodId, id};
+use skep_views::{FromTree, View};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Mutex;
@@ -33,10 +35,8 @@ impl Volumes {
     async fn keep_volumes_in_use(self, nodes: Informer) {
         loop {
             sleep(CHECK).await;
-            let Some(node) = nodes.get("", self.api.node()).map(|node| node.value()) else { continue };
-            let listed = node.pointer("/status/volumesInUse").and_then(Value::as_array);
-            let listed: Vec<&str> = listed.into_iter().flatten().filter_map(Value::as_str).collect();
-            if listed != self.claims.attached() {
+            let Some(node) = nodes.get("", self.api.node()) else { continue };
+            if *NodeVolumes::decode(&node).status.in_use != *self.claims.attached() {
                 // The Node object may have been created anew.
                 *self.in_use.lock().await = None;
                 self.try_report_in_use().await;
@@ -122,17 +122,17 @@ impl Volumes {
 
     async fn attachment(&self, record: &CsiRecord) -> Result<Texts, String> {
         let node = self.api.get_node().await.map_err(|status| status.message.clone())?;
-        if !is_listed(&node.unwrap_or_default(), &record.unique_name()) {
+        if !is_listed(&NodeVolumes::from_tree(&node.unwrap_or_default()), &record.unique_name()) {
             return Err("volume not attached according to node status".into());
         }
         metadata(&self.find_attachment(record).await?.ok_or("the VolumeAttachment does not exist")?)
     }
 
-    async fn find_attachment(&self, record: &CsiRecord) -> Result<Option<Value>, String> {
+    async fn find_attachment(&self, record: &CsiRecord) -> Result<Option<Attachment>, String> {
         let name = layout::attachment_name(&record.driver, &record.handle, self.api.node());
         let target = Collection::of("storage.k8s.io", "v1", "volumeattachments").object(name);
         let found = self.api.client().find(&target).await.map_err(|status| status.message.clone())?;
-        Ok(found.map(|attachment| attachment.value()))
+        Ok(found.as_deref().map(Attachment::decode))
     }
 
     /// Why a pod that waits for its volumes cannot run on this node: a driver has attached as many as it can. Another pod would be sent here

@@ -4,9 +4,11 @@ use super::PodVolume;
 use crate::Volumes;
 use crate::core::csi::request::{TOKENS, Texts, pod_attributes, tokens_text};
 use crate::core::csi::{DriverPolicy, SecretName};
+use crate::core::views::DriverDetails;
 use k8s_openapi::api::core::v1::Pod;
 use skep_client::{ClientExt, Collection};
 use skep_pods_api_client::ObjectKind;
+use skep_views::View;
 
 /// Lifetime in seconds of a token for which the driver names none.
 const TOKEN_SECONDS: i64 = 3600;
@@ -18,7 +20,7 @@ impl Volumes {
         let found = self.api.client().find(&target).await;
         let found =
             found.map_err(|status| format!("cannot read the CSIDriver {driver}: {}", status.message))?;
-        Ok(DriverPolicy::read(found.map(|driver| driver.value()).as_ref()))
+        Ok(DriverPolicy::read(found.as_deref().map(DriverDetails::decode)))
     }
 
     /// The content of a Secret, if the volume names one.

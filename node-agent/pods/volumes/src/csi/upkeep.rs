@@ -6,6 +6,7 @@ use crate::core::csi::expansion::{
     Failure, begun, due, failed, finished, is_announced, missed, requested, size,
 };
 use crate::core::persistent::ClaimReference;
+use crate::core::views::Claim;
 use crate::{VolumeError, Volumes};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, Volume};
@@ -23,12 +24,12 @@ use std::sync::Arc;
 pub(crate) struct RefusedSizes(Arc<Mutex<HashMap<String, String>>>);
 
 impl RefusedSizes {
-    fn add(&self, volume: String, claim: &Value) {
+    fn add(&self, volume: String, claim: &Claim) {
         self.0.lock().insert(volume, requested(claim).to_owned());
     }
 
     /// Whether another attempt would fail as well: the claim has not changed since.
-    fn contains(&self, volume: &str, claim: &Value) -> bool {
+    fn contains(&self, volume: &str, claim: &Claim) -> bool {
         self.0.lock().get(volume).is_some_and(|size| size == requested(claim))
     }
 
@@ -44,7 +45,7 @@ pub(crate) struct Sizes(Arc<Mutex<HashMap<String, i64>>>);
 
 impl Sizes {
     /// The size of a volume. When it is new here, that is the size of its claim.
-    fn of(&self, volume: &str, claim: &Value) -> i64 {
+    fn of(&self, volume: &str, claim: &Claim) -> i64 {
         let mut all = self.0.lock();
         *all.entry(volume.to_owned()).or_insert_with(|| size(claim).unwrap_or_default())
     }
@@ -90,7 +91,7 @@ impl Volumes {
         let reference = ClaimReference::of(pod, v);
         let grows = match &reference {
             Some(reference) if can_grow && self.drivers.get(&record.driver)?.capabilities.expands => {
-                let claim = self.api.claim(id(pod).namespace, &reference.name).await;
+                let claim = self.api.claim::<Claim>(id(pod).namespace, &reference.name).await;
                 let claim = claim.map_err(|status| status.message.clone())?;
                 let name = record.unique_name();
                 let is_missed = missed(&claim, self.sizes.of(&name, &claim)).is_some();
@@ -131,7 +132,8 @@ impl Volumes {
             return Ok(());
         }
         let (namespace, name) = (id(pod).namespace, &volume.claimed.claim);
-        let claim = self.api.claim(namespace, name).await.map_err(|status| status.message.clone())?;
+        let claim =
+            self.api.claim::<Claim>(namespace, name).await.map_err(|status| status.message.clone())?;
         let volume_name = prepared.record.unique_name();
         let here = self.sizes.of(&volume_name, &claim);
         let due = due(&claim, &volume.source.capacity);
@@ -184,10 +186,12 @@ impl Volumes {
 mod tests {
     use super::*;
     use serde_json::json;
+    use skep_views::FromTree;
 
     #[test]
     fn a_volume_in_use_is_enlarged_only_after_a_change() {
-        let claim = |size: &str| json!({"spec": {"resources": {"requests": {"storage": size}}}});
+        let claim =
+            |size: &str| Claim::from_tree(&json!({"spec": {"resources": {"requests": {"storage": size}}}}));
         let refused = RefusedSizes::default();
         refused.add("v".to_owned(), &claim("2Gi"));
         assert!(refused.contains("v", &claim("2Gi")));
@@ -198,7 +202,7 @@ mod tests {
 
     #[test]
     fn a_volume_keeps_its_size_here_until_it_is_enlarged_here() {
-        let claim = |size: &str| json!({"status": {"capacity": {"storage": size}}});
+        let claim = |size: &str| Claim::from_tree(&json!({"status": {"capacity": {"storage": size}}}));
         let sizes = Sizes::default();
         assert_eq!(sizes.of("v", &claim("1Ki")), 1024);
         assert_eq!(sizes.of("v", &claim("2Ki")), 1024, "another node has enlarged it");

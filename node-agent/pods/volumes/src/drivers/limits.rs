@@ -4,7 +4,9 @@
 use super::{Driver, DriverRegistration};
 use crate::core::csi::DriverPolicy;
 use crate::core::csi::messages::{NodeGetInfoRequest, NodeGetInfoResponse};
+use crate::core::views::DriverDetails;
 use skep_client::{Collection, Informer};
+use skep_views::View;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -31,9 +33,9 @@ impl DriverRegistration {
                 Informer::all(self.api.client().clone(), all)
             });
             for driver in &drivers {
-                let policy = policies.get("", &driver.plugin.name).map(|policy| policy.value());
+                let policy = policies.get("", &driver.plugin.name).as_deref().map(DriverDetails::decode);
                 let age = driver.asked.map(|asked| asked.elapsed());
-                if DriverPolicy::read(policy.as_ref()).is_limit_due(age)
+                if DriverPolicy::read(policy).is_limit_due(age)
                     && let Err(error) = self.update_limit(driver).await
                 {
                     tracing::warn!(driver = %driver.plugin.name, %error, "cannot update the maximum number of volumes; retrying");

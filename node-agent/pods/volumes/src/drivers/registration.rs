@@ -3,14 +3,16 @@
 use super::{Driver, Drivers, LIMIT};
 use crate::core::csi::messages::{NodeGetCapabilitiesRequest, NodeGetInfoRequest, NodeGetInfoResponse};
 use crate::core::csi::{Capabilities, PLUGIN, node_info};
-use serde_json::{Value, json};
+use crate::core::views::CsiNode;
+use serde_json::json;
 use skep_client::{ClientExt, Collection, Informer, Patch, WriteOptions};
 use skep_macros::dyn_async;
-use skep_object::Status;
+use skep_object::{Object, Status};
 use skep_pods_api_client::Api;
 use skep_pods_plugins::PluginHandler;
 use skep_pods_plugins::grpc::{CallError, call};
 use skep_pods_plugins::messages::Plugin;
+use skep_views::{FromTree, Header, View};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
@@ -86,7 +88,7 @@ impl DriverRegistration {
                     Err(status) => tracing::warn!(%status, "cannot create the CSINode; retrying"),
                 }
             }
-            let node = node.value();
+            let node = Header::decode(&node).metadata;
             for driver in &self.drivers.all() {
                 let name = &driver.plugin.name;
                 if !node_info::has_driver(&node, name)
@@ -130,7 +132,7 @@ impl DriverRegistration {
         info: Option<&NodeGetInfoResponse>,
     ) -> Result<Result<(), String>, Status> {
         let target = Collection::core("nodes").object(self.api.node());
-        let node = self.api.client().get(&target).await?.value();
+        let node = Header::from_tree(&self.api.client().get(&target).await?.value()).metadata;
         match node_info::node_patch(&node, driver, info) {
             Ok(Some(patch)) => {
                 self.api.client().patch(&target, &Patch::Merge(patch), &WriteOptions::default()).await?;
@@ -145,36 +147,42 @@ impl DriverRegistration {
         let target = csi_nodes().object(self.api.node());
         let mut present = self.csi_node().await?;
         for drivers in node_info::driver_lists(&present, driver, info) {
-            let version = present["metadata"]["resourceVersion"].take();
+            let version = &present.metadata.resource_version;
             let patch =
                 Patch::Merge(json!({"metadata": {"resourceVersion": version}, "spec": {"drivers": drivers}}));
-            present = self.api.client().patch(&target, &patch, &WriteOptions::default()).await?.value();
+            present =
+                read_csi_node(self.api.client().patch(&target, &patch, &WriteOptions::default()).await?);
         }
         Ok(())
     }
 
     /// The CSINode of this node, which is created if it is missing.
-    async fn csi_node(&self) -> Result<Value, Status> {
+    async fn csi_node(&self) -> Result<CsiNode, Status> {
         let (client, name) = (self.api.client(), self.api.node());
         let node = client.get(&Collection::core("nodes").object(name)).await?;
-        let owners = json!([{"apiVersion": "v1", "kind": "Node", "name": name, "uid": &*node.meta().uid}]);
+        let owners = [json!({"apiVersion": "v1", "kind": "Node", "name": name, "uid": &*node.meta().uid})];
         let target = csi_nodes().object(name);
-        let Some(found) = client.find(&target).await?.map(|found| found.value()) else {
+        let Some(found) = client.find(&target).await?.map(read_csi_node) else {
             let body = json!({
                 "apiVersion": "storage.k8s.io/v1", "kind": "CSINode",
                 "metadata": {"name": name, "ownerReferences": owners}, "spec": {"drivers": []},
             });
-            return Ok(client.create(&csi_nodes(), body, &WriteOptions::default()).await?.value());
+            return client.create(&csi_nodes(), body, &WriteOptions::default()).await.map(read_csi_node);
         };
-        if found["metadata"]["ownerReferences"] == owners {
+        if *found.metadata.owners == owners {
             return Ok(found);
         }
         // With an earlier Node object as its owner, it would be deleted soon.
-        let version = &found["metadata"]["resourceVersion"];
+        let version = &found.metadata.resource_version;
         let patch =
             Patch::Merge(json!({"metadata": {"resourceVersion": version, "ownerReferences": owners}}));
-        Ok(client.patch(&target, &patch, &WriteOptions::default()).await?.value())
+        client.patch(&target, &patch, &WriteOptions::default()).await.map(read_csi_node)
     }
+}
+
+/// Through a tree, which has the resource version.
+fn read_csi_node(object: Arc<Object>) -> CsiNode {
+    CsiNode::from_tree(&object.value())
 }
 
 fn csi_nodes() -> Collection {

@@ -19,6 +19,7 @@ use skep_client::{Change, Collection, Informer, Patch, WriteOptions};
 use skep_object::Status;
 use skep_object::local_volumes::{LocalVolumes, REQUESTS, STATE, read_requests, render_requests};
 use skep_pods_api_client::Api;
+use skep_views::{FromTree, Header, ObjectMeta};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -71,7 +72,7 @@ impl LocalVolumeWorker {
             let mut pause = PERIOD;
             if let Some(node) = nodes.get("", self.api.node()).map(|node| node.value()) {
                 let offer = offers.borrow_and_update().clone();
-                let announced = self.announce(&node, offer).await;
+                let announced = self.announce(&Header::from_tree(&node).metadata, offer).await;
                 if let Err(error) = &announced {
                     pause = RETRY;
                     if problem.as_ref() != Some(error) {
@@ -119,11 +120,12 @@ impl LocalVolumeWorker {
     }
 
     /// Writes where the node has local volumes and how much space is left, if that has changed.
-    async fn announce(&self, node: &Value, offer: Offer) -> Result<(), String> {
+    async fn announce(&self, node: &ObjectMeta, offer: Offer) -> Result<(), String> {
         let text = state(&offer);
-        if text.as_deref() != node["metadata"]["annotations"][STATE].as_str() {
+        if text.as_deref() != node.annotations.get(STATE) {
             // A report may have a newer one.
-            let patch = json!({"metadata": {"resourceVersion": node["metadata"]["resourceVersion"], "annotations": {STATE: text}}});
+            let patch =
+                json!({"metadata": {"resourceVersion": node.resource_version, "annotations": {STATE: text}}});
             match self.patch(patch).await {
                 Err(status) if !status.is_conflict() => return Err(status.message.clone()),
                 _ => {}
@@ -177,7 +179,7 @@ impl LocalVolumeWorker {
             && let Some(requests) = plan::answer(&read_requests(&node), &results)
         {
             let text = (!requests.is_empty()).then(|| render_requests(&requests));
-            let version = &node["metadata"]["resourceVersion"];
+            let version = Header::from_tree(&node).metadata.resource_version;
             // Together, so that the control plane decides by the space that is left after this work.
             let offer = state(&self.volumes.local().offer().borrow());
             let patch = json!({"metadata": {"resourceVersion": version, "annotations": {REQUESTS: text, STATE: offer}}});

@@ -1,30 +1,25 @@
 //! Whether a volume is attached to this node. Source: `pkg/volume/csi/csi_attacher.go`.
 
 use super::request::Texts;
-use crate::core::persistent::text;
-use serde_json::Value;
+use crate::core::views::{Attachment, NodeVolumes};
 use tonic::Code;
 
 /// Whether the control plane keeps a volume attached to the node, as far as the Node object says.
-pub fn is_listed(node: &Value, unique_name: &str) -> bool {
-    let mut attached =
-        node.pointer("/status/volumesAttached").and_then(Value::as_array).into_iter().flatten();
-    attached.any(|one| one["name"] == *unique_name)
+pub fn is_listed(node: &NodeVolumes, unique_name: &str) -> bool {
+    node.status.attached.iter().any(|one| one.name == unique_name)
 }
 
 /// What the driver's controller says about a VolumeAttachment, or why the volume cannot be used yet.
-pub fn metadata(attachment: &Value) -> Result<Texts, String> {
-    if !text(attachment, "/metadata/deletionTimestamp").is_empty() {
+pub fn metadata(attachment: &Attachment) -> Result<Texts, String> {
+    if !attachment.deletion_timestamp.is_empty() {
         return Err("volume attachment is being deleted".into());
     }
-    if attachment.pointer("/status/attached").is_none_or(|attached| attached != true) {
-        let error = text(attachment, "/status/attachError/message");
+    if !attachment.status.attached {
+        let error = attachment.status.error.message.as_str();
         let why = if error.is_empty() { "the CSI driver has not attached it yet" } else { error };
         return Err(why.to_owned());
     }
-    let metadata = attachment.pointer("/status/attachmentMetadata").and_then(Value::as_object);
-    let texts = metadata.into_iter().flatten();
-    Ok(texts.filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned()))).collect())
+    Ok(attachment.status.metadata.iter().map(|(key, value)| (key.into(), value.into())).collect())
 }
 
 /// What a pod that waits for its volume may begin with: what `metadata` returned, or `None` if the driver does not attach volumes any more
@@ -34,22 +29,24 @@ pub fn ready(metadata: Result<Texts, String>, is_obsolete: bool) -> Result<Optio
 }
 
 /// Whether a volume was not attached because the driver has attached as many to the node as it can.
-pub fn exceeds_limit(attachment: &Value) -> bool {
-    let code = attachment.pointer("/status/attachError/errorCode").and_then(Value::as_i64);
-    code == Some(i64::from(Code::ResourceExhausted as i32))
+pub fn exceeds_limit(attachment: &Attachment) -> bool {
+    attachment.status.error.code == Some(Code::ResourceExhausted as i32)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use serde_json::{Value, json};
+    use skep_views::FromTree;
 
     #[test]
     fn other_errors_do_not_mean_that_the_node_is_full() {
-        let error = |code: Value| json!({"status": {"attachError": {"message": "x", "errorCode": code}}});
+        let error = |code: Value| {
+            Attachment::from_tree(&json!({"status": {"attachError": {"message": "x", "errorCode": code}}}))
+        };
         assert!(exceeds_limit(&error(8.into())));
         assert!(!exceeds_limit(&error(13.into())) && !exceeds_limit(&error(Value::Null)));
-        assert!(!exceeds_limit(&json!({"status": {"attached": true}})));
+        assert!(!exceeds_limit(&Attachment::from_tree(&json!({"status": {"attached": true}}))));
     }
 
     #[test]
@@ -64,10 +61,11 @@ mod tests {
     fn a_volume_is_used_only_while_it_is_attached() {
         let node =
             json!({"status": {"volumesAttached": [{"name": "kubernetes.io/csi/d^h", "devicePath": ""}]}});
+        let node = NodeVolumes::from_tree(&node);
         assert!(is_listed(&node, "kubernetes.io/csi/d^h") && !is_listed(&node, "kubernetes.io/csi/d^i"));
-        assert!(!is_listed(&json!({}), "kubernetes.io/csi/d^h"));
+        assert!(!is_listed(&NodeVolumes::from_tree(&json!({})), "kubernetes.io/csi/d^h"));
         let status = json!({"attached": true, "attachmentMetadata": {"device": "/dev/x"}});
-        assert_eq!(metadata(&json!({"status": status})).unwrap()["device"], "/dev/x");
+        assert_eq!(metadata(&Attachment::from_tree(&json!({"status": status}))).unwrap()["device"], "/dev/x");
         for (attachment, expected) in [
             (json!({}), "not attached it yet"),
             (
@@ -76,7 +74,7 @@ mod tests {
             ),
             (json!({"metadata": {"deletionTimestamp": "x"}, "status": status}), "being deleted"),
         ] {
-            let error = metadata(&attachment).unwrap_err();
+            let error = metadata(&Attachment::from_tree(&attachment)).unwrap_err();
             assert!(error.contains(expected), "{attachment}: {error}");
         }
     }

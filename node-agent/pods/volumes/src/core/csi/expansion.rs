@@ -1,13 +1,13 @@
 //! Volumes that have grown: when a driver has to enlarge the file system, and what the claim's status says about it.
 //! Source: `operationexecutor/node_expander.go`, `pkg/volume/util/resize_util.go`, `isFinalError` in `pkg/volume/csi`.
 
-use crate::core::persistent::{strings, text};
+use crate::core::views::Claim;
 use serde_json::{Value, json};
 use skep_object::Quantity;
+use skep_views::{Condition, ConditionStatus};
 use tonic::Code;
 
-/// The key of a claim's `allocatedResourceStatuses`, and states there.
-const STATE: &str = "/status/allocatedResourceStatuses/storage";
+/// States in a claim's `allocatedResourceStatuses`.
 const PENDING: &str = "NodeResizePending";
 const IN_PROGRESS: &str = "NodeResizeInProgress";
 const INFEASIBLE: &str = "NodeResizeInfeasible";
@@ -50,7 +50,7 @@ impl Failure {
 
     /// What the failed expansion of a claim to `size` bytes means. If it has failed before, and the claim requests another size by now, the
     /// old one is given up: otherwise, the resizer would never begin with the new one.
-    pub fn for_claim(self, claim: &Value, size: i64) -> Self {
+    pub fn for_claim(self, claim: &Claim, size: i64) -> Self {
         let has_changed = bytes(requested(claim)).is_some_and(|wanted| wanted != size);
         if self != Self::Uncertain && has_changed && has_condition(claim, FAILED) {
             Self::Infeasible
@@ -71,57 +71,56 @@ pub fn bytes(quantity: &str) -> Option<i64> {
 }
 
 /// The size in bytes that a claim has; `None` if it has no volume.
-pub fn size(claim: &Value) -> Option<i64> {
-    bytes(text(claim, "/status/capacity/storage"))
+pub fn size(claim: &Claim) -> Option<i64> {
+    bytes(&claim.status.capacity)
 }
 
 /// The size in bytes to which the file system of a volume with this `capacity` has to be enlarged, if it is smaller.
-pub fn due(claim: &Value, capacity: &str) -> Option<i64> {
+pub fn due(claim: &Claim, capacity: &str) -> Option<i64> {
     let (wanted, size) = (bytes(capacity)?, size(claim)?);
-    (size < wanted && matches!(text(claim, STATE), "" | PENDING | IN_PROGRESS)).then_some(wanted)
+    (size < wanted && matches!(claim.status.resize_state.as_str(), "" | PENDING | IN_PROGRESS))
+        .then_some(wanted)
 }
 
 /// The size in bytes of a claim whose volume has only `here` bytes on this node: pods on several nodes use the volume, and another node has
 /// enlarged it first.
-pub fn missed(claim: &Value, here: i64) -> Option<i64> {
-    let is_shared = strings(claim.pointer("/spec/accessModes")).iter().any(|mode| mode == "ReadWriteMany");
-    let annotations = claim.pointer("/metadata/annotations");
-    let is_complete = annotations.is_some_and(|all| all.get(ENLARGED_FOR_ALL).is_some());
-    let is_missed = is_shared && !is_complete && text(claim, STATE).is_empty();
+pub fn missed(claim: &Claim, here: i64) -> Option<i64> {
+    let is_shared = claim.spec.access_modes.iter().any(|mode| mode == "ReadWriteMany");
+    let is_complete = claim.metadata.annotations.get(ENLARGED_FOR_ALL).is_some();
+    let is_missed = is_shared && !is_complete && claim.status.resize_state.is_empty();
     size(claim).filter(|size| is_missed && here < *size)
 }
 
 /// The size that a claim requests.
-pub fn requested(claim: &Value) -> &str {
-    text(claim, "/spec/resources/requests/storage")
+pub fn requested(claim: &Claim) -> &str {
+    &claim.spec.requested
 }
 
-fn has_condition(claim: &Value, kind: &str) -> bool {
-    let mut conditions = claim.pointer("/status/conditions").and_then(Value::as_array).into_iter().flatten();
-    conditions.any(|one| one["type"] == kind && one["status"] == "True")
+fn has_condition(claim: &Claim, kind: &str) -> bool {
+    Condition::find(&claim.status.conditions, kind, ConditionStatus::True).is_some()
 }
 
 /// Whether the claim's status says that the node has to do something.
-pub fn is_announced(claim: &Value) -> bool {
-    matches!(text(claim, STATE), PENDING | IN_PROGRESS) || has_condition(claim, "FileSystemResizePending")
+pub fn is_announced(claim: &Claim) -> bool {
+    matches!(claim.status.resize_state.as_str(), PENDING | IN_PROGRESS)
+        || has_condition(claim, "FileSystemResizePending")
 }
 
 /// The patch of a claim whose expansion begins. Resizers that keep no state need none.
-pub fn begun(claim: &Value) -> Option<Value> {
-    (text(claim, STATE) == PENDING)
+pub fn begun(claim: &Claim) -> Option<Value> {
+    (claim.status.resize_state == PENDING)
         .then(|| json!({"status": {"allocatedResourceStatuses": {"storage": IN_PROGRESS}}}))
 }
 
 /// The patch of a claim whose volume now has this `capacity`.
-pub fn finished(claim: &Value, capacity: &str) -> Value {
-    let present = claim.pointer("/status/conditions").and_then(Value::as_array).into_iter().flatten();
-    let kinds = present.filter_map(|condition| condition["type"].as_str());
+pub fn finished(claim: &Claim, capacity: &str) -> Value {
+    let kinds = claim.status.conditions.iter().map(|condition| condition.kind.as_str());
     let removed: Vec<Value> = kinds
         .filter(|kind| CONDITIONS.contains(kind))
         .map(|kind| json!({"$patch": "delete", "type": kind}))
         .collect();
     let mut status = json!({"capacity": {"storage": capacity}});
-    if !text(claim, STATE).is_empty() {
+    if !claim.status.resize_state.is_empty() {
         status["allocatedResourceStatuses"] = json!({"storage": null});
     }
     if !removed.is_empty() {
@@ -132,7 +131,7 @@ pub fn finished(claim: &Value, capacity: &str) -> Value {
 
 /// The patch of a claim whose expansion has failed at the time `now`; `None` if its status says that already, or if the driver may still
 /// be at work.
-pub fn failed(claim: &Value, why: &str, failure: Failure, now: &str) -> Option<Value> {
+pub fn failed(claim: &Claim, why: &str, failure: Failure, now: &str) -> Option<Value> {
     let mut status = json!({});
     if failure != Failure::Uncertain && !has_condition(claim, FAILED) {
         status["conditions"] = json!([{
@@ -149,6 +148,7 @@ pub fn failed(claim: &Value, why: &str, failure: Failure, now: &str) -> Option<V
 #[cfg(test)]
 mod tests {
     use super::*;
+    use skep_views::FromTree;
 
     fn claim(size: &str, state: &str) -> Value {
         let mut claim = json!({"status": {"capacity": {"storage": size},
@@ -169,33 +169,39 @@ mod tests {
             ("1Gi", "ControllerResizeInProgress", None),
             ("2Gi", "", None),
         ] {
-            assert_eq!(due(&claim(size, state), "2Gi"), expected, "{size} {state}");
+            assert_eq!(due(&Claim::from_tree(&claim(size, state)), "2Gi"), expected, "{size} {state}");
         }
-        assert_eq!(due(&claim("1Gi", ""), ""), None);
+        assert_eq!(due(&Claim::from_tree(&claim("1Gi", "")), ""), None);
         let mut legacy = claim("1Gi", "");
-        assert!(!is_announced(&legacy) && is_announced(&claim("1Gi", PENDING)));
+        assert!(
+            !is_announced(&Claim::from_tree(&legacy))
+                && is_announced(&Claim::from_tree(&claim("1Gi", PENDING)))
+        );
         legacy["status"]["conditions"][0]["status"] = "True".into();
-        assert!(is_announced(&legacy));
+        assert!(is_announced(&Claim::from_tree(&legacy)));
     }
 
     #[test]
     fn a_volume_that_another_node_has_enlarged_grows_here_too() {
         let mut claim = claim("2Gi", "");
-        assert_eq!(missed(&claim, 1 << 30), None, "no other node uses it");
+        assert_eq!(missed(&Claim::from_tree(&claim), 1 << 30), None, "no other node uses it");
         claim["spec"] = json!({"accessModes": ["ReadWriteMany"]});
-        assert_eq!((missed(&claim, 1 << 30), missed(&claim, 2 << 30)), (Some(2 << 30), None));
+        assert_eq!(
+            (missed(&Claim::from_tree(&claim), 1 << 30), missed(&Claim::from_tree(&claim), 2 << 30)),
+            (Some(2 << 30), None)
+        );
         claim["status"]["allocatedResourceStatuses"] = json!({"storage": PENDING});
-        assert_eq!(missed(&claim, 1 << 30), None, "it grows again");
+        assert_eq!(missed(&Claim::from_tree(&claim), 1 << 30), None, "it grows again");
         claim["status"]["allocatedResourceStatuses"] = Value::Null;
         claim["metadata"] = json!({"annotations": {ENLARGED_FOR_ALL: "true"}});
-        assert_eq!(missed(&claim, 1 << 30), None);
+        assert_eq!(missed(&Claim::from_tree(&claim), 1 << 30), None);
     }
 
     #[test]
     fn a_size_that_the_claim_no_longer_wants_is_given_up_after_the_second_failure() {
         let mut claim = claim("1Gi", IN_PROGRESS);
         claim["spec"] = json!({"resources": {"requests": {"storage": "2Gi"}}});
-        let meaning = |claim: &Value, failure: Failure| failure.for_claim(claim, 4 << 30);
+        let meaning = |claim: &Value, failure: Failure| failure.for_claim(&Claim::from_tree(claim), 4 << 30);
         assert_eq!(meaning(&claim, Failure::Final), Failure::Final);
         claim["status"]["conditions"][1] = json!({"type": FAILED, "status": "True"});
         assert_eq!(meaning(&claim, Failure::Final), Failure::Infeasible);
@@ -215,18 +221,20 @@ mod tests {
     #[test]
     fn other_conditions_of_the_claim_stay() {
         assert_eq!(
-            finished(&claim("1Gi", IN_PROGRESS), "2Gi"),
+            finished(&Claim::from_tree(&claim("1Gi", IN_PROGRESS)), "2Gi"),
             json!({"status": {"capacity": {"storage": "2Gi"}, "allocatedResourceStatuses": {"storage": null},
                 "conditions": [{"$patch": "delete", "type": "FileSystemResizePending"}]}})
         );
-        assert_eq!(begun(&claim("1Gi", "")), None);
-        assert!(begun(&claim("1Gi", PENDING)).is_some());
+        assert_eq!(begun(&Claim::from_tree(&claim("1Gi", ""))), None);
+        assert!(begun(&Claim::from_tree(&claim("1Gi", PENDING))).is_some());
     }
 
     #[test]
     fn a_claim_reports_only_failures_that_are_final() {
         let mut claim = claim("1Gi", IN_PROGRESS);
-        let patch = |claim: &Value, code| failed(claim, "x", Failure::of(code), "2026-01-01T00:00:00Z");
+        let patch = |claim: &Value, code| {
+            failed(&Claim::from_tree(claim), "x", Failure::of(code), "2026-01-01T00:00:00Z")
+        };
         assert_eq!(patch(&claim, Code::DeadlineExceeded), None, "the driver may still be at work");
         let infeasible = patch(&claim, Code::OutOfRange).unwrap();
         assert_eq!(infeasible["status"]["allocatedResourceStatuses"]["storage"], INFEASIBLE);

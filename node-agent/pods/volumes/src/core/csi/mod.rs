@@ -8,13 +8,13 @@ pub mod messages;
 pub mod node_info;
 pub mod request;
 
-use super::persistent::{strings, text};
+use super::views::{DriverDetails, VolumeSpec};
 use k8s_openapi::api::core::v1::{CSIVolumeSource, Pod};
 use layout::sha256;
 use messages::{NodeGetCapabilitiesResponse, rpc};
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 use skep_pods_lifecycle::pod::sandbox::{PodId, id};
+use skep_views::Reference;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -57,30 +57,25 @@ pub struct CsiSource {
 }
 
 impl CsiSource {
-    /// Reads a PersistentVolume of type `csi`.
-    pub fn of_volume(volume: &Value) -> Self {
-        let secret = |field: &str| {
-            let reference = volume.pointer("/spec/csi")?.get(field)?;
-            let name = text(reference, "/name").to_owned();
-            let namespace = text(reference, "/namespace").to_owned();
-            (!name.is_empty()).then_some(SecretName { namespace, name })
+    /// Reads the spec of a PersistentVolume; `None` unless its type is `csi`.
+    pub fn of_volume(spec: &VolumeSpec) -> Option<Self> {
+        let csi = spec.csi.as_ref()?;
+        let secret = |Reference { namespace, name, .. }: &Reference| {
+            (!name.is_empty())
+                .then(|| SecretName { namespace: namespace.to_string(), name: name.to_string() })
         };
-        let attributes = volume.pointer("/spec/csi/volumeAttributes").and_then(Value::as_object);
-        let attributes = attributes.into_iter().flatten();
-        Self {
-            driver: text(volume, "/spec/csi/driver").to_owned(),
-            handle: text(volume, "/spec/csi/volumeHandle").to_owned(),
-            fs_type: text(volume, "/spec/csi/fsType").to_owned(),
-            attributes: attributes
-                .filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned())))
-                .collect(),
-            access_modes: strings(volume.pointer("/spec/accessModes")),
-            capacity: text(volume, "/spec/capacity/storage").to_owned(),
-            stage_secret: secret("nodeStageSecretRef"),
-            publish_secret: secret("nodePublishSecretRef"),
-            expand_secret: secret("nodeExpandSecretRef"),
+        Some(Self {
+            driver: csi.driver.clone(),
+            handle: csi.handle.clone(),
+            fs_type: csi.fs_type.clone(),
+            attributes: csi.attributes.iter().map(|(key, value)| (key.into(), value.into())).collect(),
+            access_modes: spec.access_modes.to_vec(),
+            capacity: spec.capacity.clone(),
+            stage_secret: secret(&csi.stage_secret),
+            publish_secret: secret(&csi.publish_secret),
+            expand_secret: secret(&csi.expand_secret),
             is_inline: false,
-        }
+        })
     }
 
     /// The inline volume of a pod with this name.
@@ -123,21 +118,18 @@ pub struct DriverPolicy {
 
 impl DriverPolicy {
     /// Reads a CSIDriver, which may be missing.
-    pub fn read(driver: Option<&Value>) -> Self {
-        let null = Value::Null;
-        let spec = driver.and_then(|driver| driver.get("spec")).unwrap_or(&null);
-        let requests = spec["tokenRequests"].as_array().into_iter().flatten();
-        let token =
-            |request: &Value| (text(request, "/audience").to_owned(), request["expirationSeconds"].as_i64());
+    pub fn read(driver: Option<DriverDetails>) -> Self {
+        let exists = driver.is_some();
+        let spec = driver.unwrap_or_default().spec;
         Self {
-            attaches: spec["attachRequired"] != false,
-            wants_pod: spec["podInfoOnMount"] == true,
-            republishes: spec["requiresRepublish"] == true,
-            group_policy: spec["fsGroupPolicy"].as_str().unwrap_or("ReadWriteOnceWithFSType").to_owned(),
-            tokens: requests.map(token).collect(),
-            has_secret_tokens: spec["serviceAccountTokenInSecrets"] == true,
-            limit_period: spec["nodeAllocatableUpdatePeriodSeconds"].as_u64().map(Duration::from_secs),
-            modes: driver.map(|_| strings(spec.get("volumeLifecycleModes"))),
+            attaches: spec.attaches != Some(false),
+            wants_pod: spec.wants_pod,
+            republishes: spec.republishes,
+            group_policy: spec.group_policy.unwrap_or_else(|| "ReadWriteOnceWithFSType".to_owned()),
+            tokens: spec.tokens.into_iter().map(|token| (token.audience, token.seconds)).collect(),
+            has_secret_tokens: spec.has_secret_tokens,
+            limit_period: spec.limit_seconds.map(Duration::from_secs),
+            modes: exists.then(|| spec.modes.into()),
         }
     }
 

@@ -2,26 +2,26 @@
 //! Source: `pkg/volume/csi/nodeinfomanager`.
 
 use super::messages::NodeGetInfoResponse;
-use crate::core::persistent::text;
+use crate::core::views::{CsiNode, DriverEntry};
 use serde_json::{Map, Value, json};
+use skep_views::{FromTree, ObjectMeta};
 
 /// Annotation of nodes with their names for CSI drivers, as JSON.
 const NODE_IDS: &str = "csi.volume.kubernetes.io/nodeid";
 
 /// The names that a Node has for its drivers, by driver.
-fn node_ids(node: &Value) -> Map<String, Value> {
-    let written = node["metadata"]["annotations"][NODE_IDS].as_str().unwrap_or_default();
-    serde_json::from_str(written).unwrap_or_default()
+fn node_ids(node: &ObjectMeta) -> Map<String, Value> {
+    serde_json::from_str(node.annotations.get(NODE_IDS).unwrap_or_default()).unwrap_or_default()
 }
 
 /// Whether a Node has this driver.
-pub fn has_driver(node: &Value, driver: &str) -> bool {
+pub fn has_driver(node: &ObjectMeta, driver: &str) -> bool {
     node_ids(node).contains_key(driver)
 }
 
 /// The patch that adds a driver to a Node, or removes it if `info` is `None`. Returns `None` if nothing changes.
 pub fn node_patch(
-    node: &Value,
+    node: &ObjectMeta,
     driver: &str,
     info: Option<&NodeGetInfoResponse>,
 ) -> Result<Option<Value>, String> {
@@ -32,7 +32,7 @@ pub fn node_patch(
         Some(info) => {
             ids.insert(driver.to_owned(), info.node_id.clone().into());
             for (key, value) in info.accessible_topology.iter().flat_map(|topology| &topology.segments) {
-                match node["metadata"]["labels"][key].as_str() {
+                match node.labels.get(key) {
                     None => drop(labels.insert(key.clone(), value.clone().into())),
                     Some(present) if present == value => {}
                     Some(present) => {
@@ -51,7 +51,7 @@ pub fn node_patch(
     }
     let text = if ids.is_empty() { Value::Null } else { Value::Object(ids).to_string().into() };
     Ok(Some(json!({"metadata": {
-        "resourceVersion": node["metadata"]["resourceVersion"],
+        "resourceVersion": node.resource_version,
         "annotations": {NODE_IDS: text}, "labels": labels,
     }})))
 }
@@ -69,20 +69,18 @@ fn entry(driver: &str, info: &NodeGetInfoResponse) -> Value {
 
 /// The lists of drivers to write to a CSINode one after the other, so that it has this driver, or does not have it if `info` is `None`.
 /// Only the maximum number of volumes of an entry can be changed, so one that differs otherwise is removed first.
-pub fn driver_lists(csi_node: &Value, driver: &str, info: Option<&NodeGetInfoResponse>) -> Vec<Vec<Value>> {
-    let present = csi_node.pointer("/spec/drivers").and_then(Value::as_array).cloned().unwrap_or_default();
-    let (own, others): (Vec<Value>, Vec<Value>) =
-        present.into_iter().partition(|entry| text(entry, "/name") == driver);
+pub fn driver_lists(csi_node: &CsiNode, driver: &str, info: Option<&NodeGetInfoResponse>) -> Vec<Vec<Value>> {
+    let is_own = |entry: &Value| DriverEntry::from_tree(entry).name == driver;
+    let (own, others): (Vec<Value>, Vec<Value>) = csi_node.drivers.iter().cloned().partition(is_own);
     let wanted = info.map(|info| entry(driver, info));
-    let is_done = match &wanted {
-        Some(wanted) => own.first().is_some_and(|own| is_same(own, wanted)),
-        None => own.is_empty(),
-    };
+    let (old, new) = (own.first().map(DriverEntry::from_tree), wanted.as_ref().map(DriverEntry::from_tree));
     let mut lists = Vec::new();
-    if is_done {
+    if old == new {
         return lists;
     }
-    let is_kept = own.first().zip(wanted.as_ref()).is_some_and(|(own, wanted)| has_same_node(own, wanted));
+    let is_kept = old
+        .zip(new)
+        .is_some_and(|(old, new)| old.node_id == new.node_id && old.topology_keys == new.topology_keys);
     if !own.is_empty() && !is_kept {
         lists.push(others.clone());
     }
@@ -90,18 +88,6 @@ pub fn driver_lists(csi_node: &Value, driver: &str, info: Option<&NodeGetInfoRes
         lists.push(others.into_iter().chain([wanted]).collect());
     }
     lists
-}
-
-/// Whether two entries have the same fields that cannot be changed. The API server may store an empty list of keys as none.
-fn has_same_node(a: &Value, b: &Value) -> bool {
-    let keys = |entry: &Value| entry["topologyKeys"].as_array().cloned().unwrap_or_default();
-    a["nodeID"] == b["nodeID"] && keys(a) == keys(b)
-}
-
-/// Whether two entries say the same.
-fn is_same(a: &Value, b: &Value) -> bool {
-    let count = |entry: &Value| entry.pointer("/allocatable/count").and_then(Value::as_i64);
-    has_same_node(a, b) && count(a) == count(b)
 }
 
 #[cfg(test)]
@@ -118,34 +104,45 @@ mod tests {
         }
     }
 
+    fn meta(node: &Value) -> ObjectMeta {
+        ObjectMeta::from_tree(&node["metadata"])
+    }
+
     #[test]
     fn a_node_has_the_ids_and_labels_of_its_drivers() {
         let mut node =
             json!({"metadata": {"resourceVersion": "7", "annotations": {NODE_IDS: r#"{"b":"2"}"#}}});
-        let patch = node_patch(&node, "a", Some(&info("1", "z"))).unwrap().unwrap();
+        let patch = node_patch(&meta(&node), "a", Some(&info("1", "z"))).unwrap().unwrap();
         assert_eq!(patch["metadata"]["annotations"][NODE_IDS], r#"{"a":"1","b":"2"}"#);
         assert_eq!(patch["metadata"]["labels"], json!({"example.com/zone": "z"}));
         assert_eq!(patch["metadata"]["resourceVersion"], "7");
         node["metadata"]["annotations"] = patch["metadata"]["annotations"].clone();
         node["metadata"]["labels"] = patch["metadata"]["labels"].clone();
-        assert_eq!(node_patch(&node, "a", Some(&info("1", "z"))), Ok(None));
-        assert!(has_driver(&node, "b") && !has_driver(&node, "c") && !has_driver(&json!({}), "b"));
+        assert_eq!(node_patch(&meta(&node), "a", Some(&info("1", "z"))), Ok(None));
         assert!(
-            node_patch(&node, "a", Some(&info("1", "y"))).unwrap_err().contains("topology value collision")
+            has_driver(&meta(&node), "b")
+                && !has_driver(&meta(&node), "c")
+                && !has_driver(&meta(&json!({})), "b")
         );
-        let patch = node_patch(&node, "a", None).unwrap().unwrap();
+        assert!(
+            node_patch(&meta(&node), "a", Some(&info("1", "y")))
+                .unwrap_err()
+                .contains("topology value collision")
+        );
+        let patch = node_patch(&meta(&node), "a", None).unwrap().unwrap();
         assert_eq!(patch["metadata"]["annotations"][NODE_IDS], r#"{"b":"2"}"#);
-        assert_eq!(node_patch(&json!({}), "a", None), Ok(None));
+        assert_eq!(node_patch(&meta(&json!({})), "a", None), Ok(None));
         let last = json!({"metadata": {"annotations": {NODE_IDS: r#"{"a":"1"}"#}}});
         assert!(
-            node_patch(&last, "a", None).unwrap().unwrap()["metadata"]["annotations"][NODE_IDS].is_null()
+            node_patch(&meta(&last), "a", None).unwrap().unwrap()["metadata"]["annotations"][NODE_IDS]
+                .is_null()
         );
     }
 
     #[test]
     fn changed_drivers_are_replaced_in_two_steps() {
         let other = json!({"name": "b", "nodeID": "2"});
-        let csi_node = |drivers: &[Value]| json!({"spec": {"drivers": drivers}});
+        let csi_node = |drivers: &[Value]| CsiNode::from_tree(&json!({"spec": {"drivers": drivers}}));
         let lists = driver_lists(&csi_node(std::slice::from_ref(&other)), "a", Some(&info("1", "z")));
         let [list] = lists.as_slice() else { panic!("{lists:?}") };
         let own = json!({"name": "a", "nodeID": "1", "topologyKeys": ["example.com/zone"], "allocatable": {"count": 5}});

@@ -1,8 +1,14 @@
 use super::messages::{NodeServiceCapability, Rpc, mode};
 use super::request::{Mount, pod_attributes, tokens_text};
 use super::*;
-use serde_json::json;
+use crate::core::views::VolumeDetails;
+use serde_json::{Value, json};
+use skep_views::FromTree;
 use std::path::Path;
+
+fn persistent_source() -> CsiSource {
+    CsiSource::of_volume(&VolumeDetails::from_tree(&volume()).spec).unwrap()
+}
 
 fn volume() -> Value {
     json!({"metadata": {"name": "pv"}, "spec": {
@@ -37,7 +43,7 @@ fn mount(source: CsiSource, capabilities: Capabilities) -> Mount {
 
 #[test]
 fn paths_and_names_are_those_that_drivers_know() {
-    let (root, source) = (Path::new("/k"), CsiSource::of_volume(&volume()));
+    let (root, source) = (Path::new("/k"), persistent_source());
     // The SHA-256 of "h".
     let hash = "aaa9402664f1a41f40ebbc52c9993eb66aeb366602958fdfaa283b71e64db123";
     let staging = layout::staging_path(root, &source, "pv", false);
@@ -65,21 +71,23 @@ fn inline_volumes_have_a_handle_of_their_own() {
     assert_eq!(source.handle, format!("csi-{}", layout::sha256("udata")));
     assert_eq!(source.publish_secret, Some(SecretName { namespace: "d".into(), name: "key".into() }));
     let ephemeral = |modes: Value| json!({"spec": {"volumeLifecycleModes": modes}});
-    let check = |driver: Option<&Value>, source: &CsiSource| DriverPolicy::read(driver).check_mode(source);
+    let check = |driver: Option<&Value>, source: &CsiSource| {
+        DriverPolicy::read(driver.map(DriverDetails::from_tree)).check_mode(source)
+    };
     assert!(check(None, &source).unwrap_err().contains("no CSIDriver object"));
     assert!(check(Some(&ephemeral(json!(["Persistent"]))), &source).is_err());
     assert_eq!(check(Some(&ephemeral(json!(["Ephemeral"]))), &source), Ok(()));
-    assert_eq!(check(None, &CsiSource::of_volume(&volume())), Ok(()));
+    assert_eq!(check(None, &persistent_source()), Ok(()));
 }
 
 #[test]
 fn the_group_is_changed_as_the_driver_says() {
-    let persistent = CsiSource::of_volume(&volume());
+    let persistent = persistent_source();
     let shared = CsiSource { access_modes: vec!["ReadWriteMany".into()], ..persistent.clone() };
     let plain = CsiSource { fs_type: String::new(), ..persistent.clone() };
     let changes = |policy: &str, source: &CsiSource| {
         let driver = json!({"spec": {"fsGroupPolicy": policy}});
-        DriverPolicy::read(Some(&driver)).changes_group(source, false)
+        DriverPolicy::read(Some(DriverDetails::from_tree(&driver))).changes_group(source, false)
     };
     for (policy, source, expected) in [
         ("ReadWriteOnceWithFSType", &persistent, true),
@@ -96,7 +104,8 @@ fn the_group_is_changed_as_the_driver_says() {
 #[test]
 fn only_drivers_that_want_it_are_asked_again_for_their_maximum() {
     let is_due = |spec: Value, age: Option<u64>| {
-        DriverPolicy::read(Some(&json!({"spec": spec}))).is_limit_due(age.map(Duration::from_secs))
+        DriverPolicy::read(Some(DriverDetails::from_tree(&json!({"spec": spec}))))
+            .is_limit_due(age.map(Duration::from_secs))
     };
     let often = || json!({"nodeAllocatableUpdatePeriodSeconds": 10});
     assert!(is_due(often(), Some(10)) && !is_due(often(), Some(9)) && is_due(often(), None));
@@ -108,7 +117,7 @@ fn requests_depend_on_what_the_driver_supports() {
     let answer = |kinds: &[i32]| NodeGetCapabilitiesResponse {
         capabilities: kinds.iter().map(|&kind| NodeServiceCapability { rpc: Some(Rpc { kind }) }).collect(),
     };
-    let source = CsiSource::of_volume(&volume());
+    let source = persistent_source();
     let plain = mount(source.clone(), Capabilities::read(&answer(&[])));
     let able =
         mount(source, Capabilities::read(&answer(&[rpc::SINGLE_NODE_MULTI_WRITER, rpc::VOLUME_MOUNT_GROUP])));

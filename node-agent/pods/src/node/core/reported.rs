@@ -1,0 +1,28 @@
+//! What the agent reads back from its Node object and its lease.
+
+use jiff::Timestamp;
+use serde_json::Value;
+use skep_views::{Condition, Present, views};
+
+views! {
+    /// The present status of a node. What is written back stays a tree.
+    pub struct ReportedStatus {
+        addresses: Box<[Present]> = "addresses",
+        allocatable: Value = "allocatable",
+        capacity: Value = "capacity",
+        conditions: Box<[Condition]> = "conditions",
+        images: Box<[Value]> = "images",
+        runtime_version: Option<String> = "nodeInfo" / "containerRuntimeVersion",
+    }
+
+    /// A Lease.
+    pub struct Lease {
+        managers: Box<[FieldManager]> = "metadata" / "managedFields",
+    }
+
+    /// Somebody who has written to a Lease.
+    pub struct FieldManager {
+        time: Option<Timestamp> = "time",
+        renewal: Option<Present> = "fieldsV1" / "f:spec" / "f:renewTime",
+    }
+}
