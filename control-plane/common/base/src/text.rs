@@ -51,22 +51,12 @@ fn check_size(size: u64) -> io::Result<()> {
 /// # Errors
 /// Names the first line that is no text.
 pub fn decode(bytes: &[u8]) -> Result<String, String> {
-    let utf16 = |rest: &[u8], unit: fn([u8; 2]) -> u16| {
-        let units: Option<Vec<u16>> = rest.chunks(2).map(|pair| Some(unit(pair.try_into().ok()?))).collect();
-        let text = units.and_then(|units| String::from_utf16(&units).ok());
-        text.ok_or_else(|| "the text is not UTF-16, as its beginning says: save it as UTF-8".to_owned())
-    };
-    match bytes {
-        [0xff, 0xfe, rest @ ..] => return utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => return utf16(rest, u16::from_be_bytes),
-        _ => {}
+    let (text, encoding, has_errors) = encoding_rs::UTF_8.decode(bytes);
+    if !has_errors {
+        return Ok(text.into_owned());
     }
-    let text = std::str::from_utf8(bytes).map_err(|error| {
-        let good = bytes.get(..error.valid_up_to()).unwrap_or_default();
-        let line = 1 + good.iter().filter(|byte| **byte == b'\n').count();
-        format!("line {line} is not UTF-8 text: save it as UTF-8")
-    })?;
-    Ok(text.strip_prefix('\u{feff}').unwrap_or(text).to_owned())
+    let line = 1 + text.chars().take_while(|c| *c != char::REPLACEMENT_CHARACTER).filter(|c| *c == '\n').count();
+    Err(format!("line {line} is not {} text: save it as UTF-8", encoding.name()))
 }
 
 /// Whether a line begins or ends a document.

@@ -6,7 +6,7 @@ use serde_saphyr::{
 };
 use std::borrow::Cow;
 
-pub use skep_base::text::{decode, read, read_bytes};
+pub use skep_base::text::{decode, documents, read, read_bytes};
 
 /// Reads YAML, which includes JSON, of a file that may have keys and passwords.
 ///

@@ -31,7 +31,7 @@ const MAX_DEPTH: usize = 4;
 pub(super) fn read(text: &str) -> Result<Vec<Entry>, (usize, String)> {
     let mut options = Options::default();
     options.set_emit_comments(false);
-    let parser = Parser::new_from_str_with_options(text.trim_start_matches('\u{feff}'), options);
+    let parser = Parser::new_from_str_with_options(text, options);
     let mut reader = Reader { parser, line: 1 };
     let mut entries = Vec::new();
     let mut has_document = false;
