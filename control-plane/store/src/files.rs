@@ -27,7 +27,9 @@ pub(crate) fn read_text(path: &Path) -> io::Result<String> {
 
 /// Replaces a file's content atomically and durably: a crash leaves either the old or the new content.
 pub(crate) fn replace_file(path: &Path, content: &[u8]) -> Result<(), StoreError> {
-    file::replace(path, content, 0o600, Durability::New).map_err(|e| io_error("write", path, &e))
+    file::prepare(path, content, 0o600, Durability::New)
+        .and_then(|()| file::commit(path, Durability::New))
+        .map_err(|e| io_error("write", path, &e))
 }
 
 /// Makes the name of a new directory durable. Its parents can be new, too.

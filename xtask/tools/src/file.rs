@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use anyhow::{Context, Result};
-use skep_base::file::{Durability, replace, unfinished};
+use skep_base::file::{Durability, commit, prepare, unfinished};
 
 use crate::architecture::Architecture;
 use crate::run::{captured, command};
@@ -23,7 +23,8 @@ pub fn update(path: &Path, content: &[u8], mode: u32) -> Result<()> {
     if fs::read(path).is_ok_and(|old| old == content) {
         return Ok(());
     }
-    replace(path, content, mode, Durability::Unsynced)
+    prepare(path, content, mode, Durability::Unsynced)
+        .and_then(|()| commit(path, Durability::Unsynced))
         .inspect_err(|_| drop(fs::remove_file(unfinished(path))))
         .with_context(|| format!("cannot write {}", path.display()))
 }

@@ -352,7 +352,13 @@ mod tests {
     fn a_restart_needs_no_disk_space_for_the_kubeconfig() {
         let (dir, now) = (tempfile::tempdir().unwrap(), Timestamp::now());
         let pki = Arc::new(Pki::open_or_create(&dir.path().join("pki"), now).unwrap());
-        let file = dir.path().join("admin.kubeconfig");
+        let (copy, link) = (tempfile::NamedTempFile::new().unwrap(), dir.path().join("link"));
+        let file = link.join(std::os::fd::AsRawFd::as_raw_fd(&copy).to_string());
+        let move_to = |target: &std::path::Path| {
+            let _ = std::fs::remove_file(&link);
+            std::os::unix::fs::symlink(target, &link).unwrap();
+        };
+        move_to(dir.path());
         let start = |server: &str, now| {
             let admin = AdminKubeconfig::new(file.clone(), server);
             ServerCertificates::open(pki.clone(), ServingNames::default(), admin, now).unwrap()
@@ -364,12 +370,12 @@ mod tests {
         start(former, now);
         assert_eq!(text(), first, "it is current");
 
-        // No file can be written under this name.
-        let obstacle = dir.path().join("admin.kubeconfig.new");
-        std::fs::create_dir(&obstacle).unwrap();
+        // There the name leads to the copy, and no file can be created.
+        std::fs::write(&copy, &first).unwrap();
+        move_to("/proc/self/fd".as_ref());
         let own = start(present, now);
         assert_eq!(text(), first);
-        std::fs::remove_dir(&obstacle).unwrap();
+        move_to(dir.path());
         let renewed = |at| own.renew(at).into_iter().filter(|(_, result)| matches!(result, Ok(true))).count();
         assert_eq!(renewed(now), 1);
         assert!(text().contains(present));

@@ -4,7 +4,9 @@ use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Condvar, Mutex, PoisonError};
+
+/// The beginning and the end of the name of the temporary file of [`replace`].
+const TEMPORARY: (&str, &str) = (".skep-", ".new");
 
 /// What a replaced file contains after a loss of power. After a kill of the process it is always the old or the new content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,59 +19,61 @@ pub enum Durability {
     New,
 }
 
-/// Replaces a file atomically, or creates it. It gets `mode`, whatever the umask is. Threads that replace the same path take turns.
+/// Replaces a file atomically, or creates it. It gets `mode`, whatever the umask is. A kill can leave a file that [`is_leftover`].
 pub fn replace(path: &Path, content: &[u8], mode: u32, durability: Durability) -> io::Result<()> {
-    let _turn = Turn::wait(path);
-    prepare(path, content, mode, durability)?;
-    commit(path, durability)
+    let open = |new: &Path| OpenOptions::new().write(true).create_new(true).mode(mode).open(new);
+    let mut new =
+        tempfile::Builder::new().prefix(TEMPORARY.0).suffix(TEMPORARY.1).make_in(parent(path), open)?;
+    fill(new.as_file_mut(), content, mode, durability)?;
+    // A program cannot be started while it is open for writing.
+    new.into_temp_path().persist(path)?;
+    if durability == Durability::New { sync_parent(path) } else { Ok(()) }
 }
 
-/// The exclusive use of a path's [`unfinished`] file in this process. Other paths do not wait, since their disks may be faster.
-struct Turn<'a>(&'a Path);
+/// Whether a name is that of a temporary file of [`replace`].
+pub fn is_leftover(name: &str) -> bool {
+    name.starts_with(TEMPORARY.0) && name.ends_with(TEMPORARY.1)
+}
 
-static IN_USE: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
-static RELEASED: Condvar = Condvar::new();
-
-impl<'a> Turn<'a> {
-    fn wait(path: &'a Path) -> Self {
-        let in_use = IN_USE.lock().unwrap_or_else(PoisonError::into_inner);
-        let in_use = RELEASED.wait_while(in_use, |paths| paths.iter().any(|used| used == path));
-        in_use.unwrap_or_else(PoisonError::into_inner).push(path.to_owned());
-        Self(path)
+/// Removes the temporary files from a directory in which nothing is being replaced.
+pub fn remove_leftovers(dir: &Path) {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    for entry in entries.filter(|entry| is_leftover(&entry.file_name().to_string_lossy())) {
+        let _ = fs::remove_file(entry.path());
     }
 }
 
-impl Drop for Turn<'_> {
-    fn drop(&mut self) {
-        IN_USE.lock().unwrap_or_else(PoisonError::into_inner).retain(|used| used != self.0);
-        RELEASED.notify_all();
-    }
-}
-
-/// The first half of [`replace`]: writes the [`unfinished`] file.
-pub fn prepare(path: &Path, content: &[u8], mode: u32, durability: Durability) -> io::Result<()> {
-    let mut file =
-        OpenOptions::new().write(true).create(true).truncate(true).mode(mode).open(unfinished(path))?;
-    // A file that a crash has left may have another mode.
+fn fill(file: &mut File, content: &[u8], mode: u32, durability: Durability) -> io::Result<()> {
     file.set_permissions(Permissions::from_mode(mode))?;
     file.write_all(content)?;
     if durability == Durability::Unsynced { Ok(()) } else { file.sync_all() }
 }
 
-/// The second half of [`replace`]: renames the [`unfinished`] file.
+/// Writes the [`unfinished`] file. With [`commit`], it replaces a file whose only writer must find that file again after a crash.
+pub fn prepare(path: &Path, content: &[u8], mode: u32, durability: Durability) -> io::Result<()> {
+    let mut file =
+        OpenOptions::new().write(true).create(true).truncate(true).mode(mode).open(unfinished(path))?;
+    fill(&mut file, content, mode, durability)
+}
+
+/// Renames the [`unfinished`] file.
 pub fn commit(path: &Path, durability: Durability) -> io::Result<()> {
     fs::rename(unfinished(path), path)?;
     if durability == Durability::New { sync_parent(path) } else { Ok(()) }
 }
 
-/// Where the new content is written first: the name with `.new` appended. A crash can leave this file behind.
+/// Where [`prepare`] writes: the name with `.new` appended. A crash can leave this file behind.
 pub fn unfinished(path: &Path) -> PathBuf {
     path.with_added_extension("new")
 }
 
+fn parent(path: &Path) -> &Path {
+    path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
 /// Makes the creation, renaming or removal of a file durable.
 pub fn sync_parent(path: &Path) -> io::Result<()> {
-    sync_directory(path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new(".")))
+    sync_directory(parent(path))
 }
 
 /// Makes the names in a directory durable.
@@ -88,7 +92,8 @@ mod tests {
             let path = dir.path().join("key.json");
             prepare(&path, b"longer leftover", 0o666, durability).unwrap();
             assert!(!path.exists() && dir.path().join("key.json.new").exists());
-            replace(&path, b"secret", 0o600, durability).unwrap();
+            prepare(&path, b"secret", 0o600, durability).unwrap();
+            commit(&path, durability).unwrap();
             assert_eq!(fs::read(&path).unwrap(), b"secret");
             assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
             assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
@@ -113,12 +118,33 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_replacement_keeps_the_old_content() {
+    fn a_replaced_file_has_its_mode_whatever_the_umask_is() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("file");
-        replace(&path, b"old", 0o644, Durability::New).unwrap();
-        fs::create_dir(unfinished(&path)).unwrap();
+        for mode in [0o666, 0o600] {
+            replace(&path, b"", mode, Durability::Unsynced).unwrap();
+            assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, mode);
+        }
+    }
+
+    #[test]
+    fn a_failed_replacement_keeps_the_old_content() {
+        let dir = tempfile::tempdir().unwrap();
+        // No file can take the place of a directory.
+        let path = dir.path().join("directory");
+        fs::create_dir(&path).unwrap();
+        fs::write(path.join("file"), "old").unwrap();
         assert!(replace(&path, b"new", 0o644, Durability::New).is_err());
-        assert_eq!(fs::read(&path).unwrap(), b"old");
+        assert_eq!(fs::read(path.join("file")).unwrap(), b"old");
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "the temporary file is removed");
+    }
+
+    #[test]
+    fn only_leftovers_are_removed() {
+        let dir = tempfile::tempdir().unwrap();
+        let names = [".skep-a1B2c3.new", "config.new", ".skep-notes"];
+        names.iter().for_each(|name| fs::write(dir.path().join(name), "").unwrap());
+        remove_leftovers(dir.path());
+        assert_eq!(names.map(|name| dir.path().join(name).exists()), [false, true, true]);
     }
 }

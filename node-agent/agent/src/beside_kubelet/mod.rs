@@ -195,10 +195,9 @@ pub(crate) async fn remove(flags: &Flags) -> anyhow::Result<()> {
     failures.extend(skep_dataplane::remove_all(bpffs, cluster, node).err().map(|error| error.to_string()));
     failures.extend(qdiscs::remove_empty().await.err().map(|error| format!("cannot remove qdiscs: {error}")));
     for name in [skep_client::servers::FILE, policies::DOMAIN_FILE, skep_traffic::connections::SEEN_FILE] {
-        let file = flags.data_dir.join(name);
-        let _ = std::fs::remove_file(skep_base::file::unfinished(&file));
-        let _ = std::fs::remove_file(file);
+        let _ = std::fs::remove_file(flags.data_dir.join(name));
     }
+    skep_base::file::remove_leftovers(&flags.data_dir);
     // Other programs may have files there.
     let _ = std::fs::remove_dir(&flags.data_dir);
     anyhow::ensure!(

@@ -31,8 +31,9 @@ impl Entries {
         let mut all = Entries::default();
         for (dir, patterns) in &listed {
             for name in entries::names(dir) {
-                let (path, name) = (dir.join(&name), name.strip_suffix(".new").unwrap_or(&name));
-                if patterns.iter().any(|pattern| matches(pattern, name)) {
+                let (path, is_leftover) = (dir.join(&name), skep_base::file::is_leftover(&name));
+                let name = name.strip_suffix(".new").unwrap_or(&name);
+                if is_leftover || patterns.iter().any(|pattern| matches(pattern, name)) {
                     all.own.push(path);
                 } else if !listed.contains_key(&path) {
                     all.others.push(path);

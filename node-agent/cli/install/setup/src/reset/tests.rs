@@ -230,7 +230,8 @@ fn only_the_network_namespaces_of_own_pods_are_removed() {
 fn deletes_only_own_files(machine: &Machine, remove: impl Fn()) {
     let write = |all: &str| all.split_whitespace().map(|path| machine.write(path)).collect::<Vec<_>>();
     let own = write(
-        "/var/lib/skep/node.json /var/lib/skep/node.json.new /var/lib/skep/store/log/1 /var/lib/skep/pki/ca.key
+        "/var/lib/skep/node.json /var/lib/skep/node.json.new /var/lib/skep/.skep-a1B2c3.new
+        /var/lib/skep/store/log/1 /var/lib/skep/pki/ca.key
          /var/lib/kubelet/pods/a/b /var/lib/kubelet/skep-reserve-0 /var/log/pods/a_b_c/0.log /var/log/pods/.a_b_d/0.log
          /disk/io.containerd.metadata.v1.bolt/meta.db /etc/skep/config.yaml.d/50-flags.yaml",
     );
