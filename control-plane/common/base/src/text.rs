@@ -1,7 +1,7 @@
 //! Text files that people write, as editors and copies leave them, and text for their terminals.
 
 use std::fs::File;
-use std::io::{self, ErrorKind, Read};
+use std::io::{self, ErrorKind, Read, Write};
 use std::path::Path;
 
 /// Size of the largest file that people can give to a program of Skep, in bytes. Manifests with many definitions have several MiB.
@@ -55,7 +55,8 @@ pub fn decode(bytes: &[u8]) -> Result<String, String> {
     if !has_errors {
         return Ok(text.into_owned());
     }
-    let line = 1 + text.chars().take_while(|c| *c != char::REPLACEMENT_CHARACTER).filter(|c| *c == '\n').count();
+    let line =
+        1 + text.chars().take_while(|c| *c != char::REPLACEMENT_CHARACTER).filter(|c| *c == '\n').count();
     Err(format!("line {line} is not {} text: save it as UTF-8", encoding.name()))
 }
 
@@ -83,6 +84,19 @@ pub fn documents(file: &str) -> Vec<(usize, String)> {
     }
     all.extend(current);
     all
+}
+
+/// Rows as lines whose columns are aligned, and `gap` spaces apart.
+#[must_use]
+pub fn table(rows: &[Vec<String>], gap: usize) -> String {
+    let mut aligned = tabwriter::TabWriter::new(Vec::new()).minwidth(0).padding(gap);
+    for row in rows {
+        let cells: Vec<String> = row.iter().map(|cell| cell.replace(['\t', '\n'], " ")).collect();
+        // A vector accepts all bytes.
+        let _ = writeln!(aligned, "{}", cells.join("\t"));
+    }
+    let text = aligned.into_inner().unwrap_or_default();
+    String::from_utf8_lossy(&text).lines().flat_map(|line| [line.trim_end(), "\n"]).collect()
 }
 
 /// A text in lines of at most 80 columns. The first begins with `first`, others with `next`. Commands in backticks stay in one line, so
@@ -157,6 +171,13 @@ mod tests {
         assert_eq!(text.split_whitespace().count(), 1 + 40 + 7, "{text}");
         let command = format!("`skep join {}`", ["word"; 20].join(" "));
         assert!(wrap(&format!("run {command} there"), "", "").lines().any(|line| line == command));
+    }
+
+    #[test]
+    fn no_cell_shifts_the_columns_of_a_table() {
+        let rows = [["A", "B", "C"], ["", "a\tb\nc", "d"], ["\u{65e5}\u{672c}", "e", ""]];
+        let text = table(&rows.map(|row| row.map(str::to_owned).to_vec()), 2);
+        assert_eq!(text, "A     B      C\n      a b c  d\n\u{65e5}\u{672c}  e\n");
     }
 
     #[test]

@@ -194,19 +194,7 @@ pub(crate) fn table(head: &[&str]) -> Vec<Vec<String>> {
 
 /// Formats rows like kubectl: columns separated by three spaces.
 pub(crate) fn lines(rows: &[Vec<String>]) -> String {
-    let width =
-        |column: usize| rows.iter().filter_map(|row| row.get(column)).map(|c| c.chars().count()).max();
-    let widths: Vec<usize> = (0..).map_while(width).collect();
-    let mut out = String::new();
-    for row in rows {
-        let mut line = String::new();
-        for (cell, width) in row.iter().zip(&widths) {
-            line.push_str(&format!("{cell:width$}   "));
-        }
-        out.push_str(line.trim_end());
-        out.push('\n');
-    }
-    out
+    skep_base::text::table(rows, 3)
 }
 
 #[cfg(test)]

@@ -59,26 +59,12 @@ fn header(columns: &[&str]) -> Row {
 
 /// Aligns the columns of rows, which are separated by commas.
 fn table(rows: &[Row]) -> String {
-    let columns = rows.first().map_or(0, Vec::len);
-    // A comma and a space follow each cell.
-    let width = |column: usize| {
-        let cells = rows.iter().filter_map(|row| row.get(column));
-        cells.map(|cell| cell.chars().count() + 2).max().unwrap_or(0).max(MIN_WIDTH)
+    let with_commas = |row: &Row| {
+        let Some((last, others)) = row.split_last() else { return Row::new() };
+        let others = others.iter().map(|cell| format!("{:MIN_WIDTH$}", format!("{cell}, ")));
+        others.chain([last.clone()]).collect()
     };
-    let widths: Vec<usize> = (0..columns).map(width).collect();
-    let mut text = String::new();
-    for row in rows {
-        for (at, (cell, &width)) in row.iter().zip(&widths).enumerate() {
-            if at + 1 == row.len() {
-                text.push_str(cell);
-            } else {
-                let cell = format!("{cell},");
-                text.push_str(&format!("{cell:<width$}"));
-            }
-        }
-        text.push('\n');
-    }
-    text
+    skep_base::text::table(&rows.iter().map(with_commas).collect::<Vec<_>>(), 0)
 }
 
 /// Seat-seconds in upstream's format.

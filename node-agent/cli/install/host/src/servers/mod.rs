@@ -145,16 +145,9 @@ pub fn table(servers: &[Server]) -> String {
     if servers.len() < 2 {
         return String::new();
     }
-    let hosts: Vec<String> = servers.iter().map(Server::host).collect();
-    let width = hosts.iter().map(String::len).chain(["SERVER".len()]).max().unwrap_or_default();
-    let row = |host: &str, state: &str, id: &str, version: &str| {
-        format!("{host:width$}  {state:11}  {id:16}  {version}").trim_end().to_owned() + "\n"
-    };
-    let rows = servers
-        .iter()
-        .zip(&hosts)
-        .map(|(server, host)| row(host, server.state(), &server.id, &server.version));
-    std::iter::once(row("SERVER", "STATE", "ID", "VERSION")).chain(rows).collect()
+    let header = ["SERVER", "STATE", "ID", "VERSION"].map(str::to_owned).to_vec();
+    let row = |one: &Server| vec![one.host(), one.state().to_owned(), one.id.clone(), one.version.clone()];
+    skep_base::text::table(&std::iter::once(header).chain(servers.iter().map(row)).collect::<Vec<_>>(), 2)
 }
 
 /// The command to remove a server whose machine is gone, on the machine of another one.
