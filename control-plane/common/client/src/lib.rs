@@ -8,7 +8,6 @@ pub mod compact;
 pub mod election;
 pub mod events;
 pub mod follow;
-pub mod headers;
 pub mod informer;
 pub mod metrics;
 pub mod net;

@@ -129,7 +129,7 @@ pub async fn advice(directory: &str, certificate: &Certificate) -> Option<(i64, 
             .ok()?;
         Some((
             serde_json::from_slice::<Value>(response.body()).ok()?,
-            skep_client::headers::retry_after(response.headers()),
+            skep_http_client::retry_after(response.headers()),
         ))
     };
     let (answer, pause) = get(&format!("{}/{id}", get(directory).await?.0["renewalInfo"].as_str()?)).await?;

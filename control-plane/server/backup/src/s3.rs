@@ -2,19 +2,15 @@
 
 use crate::access::{Access, Location};
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use backon::{ExponentialBuilder, Retryable as _};
 use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use http::header::{CONTENT_RANGE, ETAG, RANGE};
 use http::{Method, Request, Response, StatusCode};
-use http_body_util::{BodyExt, Full, Limited};
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::client::legacy::{Client, connect::HttpConnector};
-use hyper_util::rt::TokioExecutor;
 use md5::{Digest, Md5};
 use rusty_s3::actions::list_objects_v2::{ListObjectsContent, ListObjectsV2, ListObjectsV2Response};
 use rusty_s3::{Credentials, S3Action, UrlStyle};
-use skep_base::Backoff;
-use skep_client::net::{Dialer, Proxy};
+use skep_http_client::{Client, Error, Limits, Proxy, is_temporary};
 use std::io::Write;
 use std::time::Duration;
 use url::Url;
@@ -27,8 +23,11 @@ const TIMEOUT: Duration = Duration::from_secs(300);
 const SHORT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a signature is valid.
 const VALID: Duration = Duration::from_secs(3600);
-const ATTEMPTS: u32 = 5;
-const RETRY: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(10));
+const ATTEMPTS: usize = 5;
+const RETRY: ExponentialBuilder = ExponentialBuilder::new()
+    .with_min_delay(Duration::from_millis(150))
+    .with_jitter()
+    .with_max_times(ATTEMPTS - 1);
 /// Maximum number of pages of a list, each with up to 1,000 files.
 const PAGES: usize = 1000;
 
@@ -36,7 +35,7 @@ const PAGES: usize = 1000;
 pub(crate) struct Bucket {
     bucket: rusty_s3::Bucket,
     credentials: Credentials,
-    client: Client<HttpsConnector<Dialer>, Full<Bytes>>,
+    client: Client,
     /// Gets a line about each failed attempt that another one follows.
     pub(crate) on_retry: fn(&str),
 }
@@ -86,8 +85,11 @@ fn remedy(code: &str) -> &'static str {
     }
 }
 
-async fn within<T>(limit: Duration, work: impl Future<Output = T>) -> Result<T> {
-    tokio::time::timeout(limit, work).await.map_err(|_| anyhow!("no answer within {} s", limit.as_secs()))
+/// A failed attempt.
+struct Failure {
+    error: anyhow::Error,
+    /// The cause in a few words, if another attempt may succeed.
+    temporary: Option<String>,
 }
 
 impl Bucket {
@@ -113,14 +115,9 @@ impl Bucket {
         let bucket = bucket.ok().context(INVALID)?;
         let (host, is_plain) =
             (bucket.base_url().host_str().unwrap_or_default(), bucket.base_url().scheme() == "http");
-        let proxy = if is_plain { None } else { Proxy::of_environment(host).map_err(anyhow::Error::msg)? };
-        let mut tcp = HttpConnector::new();
-        tcp.enforce_http(false);
-        tcp.set_connect_timeout(Some(SHORT_TIMEOUT));
+        let proxy = if is_plain { None } else { Proxy::of_environment(host)? };
         let tls = skep_tls::client(access.authorities()?)?.with_no_client_auth();
-        let connector = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http().enable_http1();
-        let connector = connector.wrap_connector(Dialer::new(tcp, proxy.as_ref()));
-        let client = Client::builder(TokioExecutor::new()).build(connector);
+        let client = Client::new(Some(tls), proxy, |builder| builder.connect_timeout(SHORT_TIMEOUT))?;
         Ok(Bucket { bucket, credentials: access.credentials()?, client, on_retry: |_| () })
     }
 
@@ -141,44 +138,37 @@ impl Bucket {
         Ok(request)
     }
 
-    async fn once(&self, request: Request<Bytes>) -> Result<Response<Bytes>> {
-        let head_limit = if request.body().is_empty() { SHORT_TIMEOUT } else { TIMEOUT };
-        let body_limit = if request.headers().contains_key(RANGE) { TIMEOUT } else { head_limit };
-        let (head, body) =
-            within(head_limit, self.client.request(request.map(Full::new))).await??.into_parts();
-        let body = within(body_limit, Limited::new(body, PART).collect())
-            .await?
-            .map_err(anyhow::Error::from_boxed)?;
-        Ok(Response::from_parts(head, body.to_bytes()))
+    async fn attempt(&self, request: &Request<Bytes>) -> Result<Response<Bytes>, Failure> {
+        let head = if request.body().is_empty() { SHORT_TIMEOUT } else { TIMEOUT };
+        let whole = head + if request.headers().contains_key(RANGE) { TIMEOUT } else { SHORT_TIMEOUT };
+        let sent = self.client.send(request.clone(), Limits { head, whole, size: PART }).await;
+        let response = sent.map_err(|cause| {
+            let is_distrusted = matches!(cause, Error::Tls(rustls::Error::InvalidCertificate(_)));
+            let setting = if is_distrusted { "ca-file" } else { "endpoint and the network" };
+            let server = self.bucket.base_url().authority();
+            let error = anyhow!("cannot reach {server}: {cause}; check snapshot-s3-{setting}");
+            Failure { error, temporary: Some(cause.to_string()) }
+        })?;
+        self.refusal(&response, request.method()).map_or(Ok(response), Err)
     }
 
     /// Sends a request, again after failures of the network or of the server.
     async fn send(&self, request: Request<Bytes>) -> Result<Response<Bytes>> {
-        let (mut delays, mut attempts) = (RETRY.delays(), 0);
-        loop {
-            let (error, cause) = match self.once(request.clone()).await {
-                Ok(response) => match self.refusal(&response, request.method()) {
-                    None => return Ok(response),
-                    Some((error, false)) => return Err(error),
-                    Some((error, true)) => (error, response.status().to_string()),
-                },
-                Err(error) => {
-                    let (server, cause) =
-                        (self.bucket.base_url().authority(), error.root_cause().to_string());
-                    let setting =
-                        if cause.contains("certificate") { "ca-file" } else { "endpoint and the network" };
-                    (anyhow!("cannot reach {server}: {cause}; check snapshot-s3-{setting}"), cause)
-                }
-            };
+        let mut attempts = 0;
+        let report = |failure: &Failure, _| {
             attempts += 1;
-            ensure!(attempts < ATTEMPTS, "{error} (tried {ATTEMPTS} times)");
+            let cause = failure.temporary.as_deref().unwrap_or_default();
             (self.on_retry)(&format!("attempt {attempts} of {ATTEMPTS} at the S3 server: {cause}"));
-            tokio::time::sleep(delays.failed()).await;
-        }
+        };
+        let sent = (|| self.attempt(&request)).retry(RETRY).when(|failure| failure.temporary.is_some());
+        sent.notify(report).await.map_err(|Failure { error, temporary }| match temporary {
+            Some(_) => anyhow!("{error} (tried {ATTEMPTS} times)"),
+            None => error,
+        })
     }
 
-    /// The error in a response, and whether another attempt may succeed.
-    fn refusal(&self, response: &Response<Bytes>, method: &Method) -> Option<(anyhow::Error, bool)> {
+    /// The error in a response.
+    fn refusal(&self, response: &Response<Bytes>, method: &Method) -> Option<Failure> {
         let (status, xml) = (response.status(), text(response));
         // The completion of an upload can fail after its status was sent.
         let has_failed_late = method == Method::POST && xml.contains("<Error>");
@@ -196,12 +186,14 @@ impl Bucket {
         let region = header(response, "x-amz-bucket-region").filter(|region| *region != self.bucket.region());
         let remedy =
             region.map_or(remedy(code).to_owned(), |region| format!("; set snapshot-s3-region: {region}"));
-        let is_temporary = matches!(status.as_u16(), 408 | 429 | 500 | 502..=504)
+        let may_pass = is_temporary(status)
+            || matches!(status, StatusCode::REQUEST_TIMEOUT | StatusCode::INTERNAL_SERVER_ERROR)
             || matches!(
                 code,
                 "RequestTimeout" | "InternalError" | "SlowDown" | "BadDigest" | "OperationAborted"
             );
-        Some((anyhow!("the S3 server answers {said}{remedy}"), is_temporary))
+        let error = anyhow!("the S3 server answers {said}{remedy}");
+        Some(Failure { error, temporary: may_pass.then(|| status.to_string()) })
     }
 
     /// The files in a folder whose names begin with `start`. Their keys are these names.
@@ -266,7 +258,7 @@ impl Bucket {
         if sent.is_err() {
             // Otherwise the parts stay until a lifecycle rule of the bucket removes them.
             let abort = self.bucket.abort_multipart_upload(credentials, key, id);
-            let _ = self.once(Self::request(Method::DELETE, &abort, Bytes::new())?).await;
+            let _ = self.attempt(&Self::request(Method::DELETE, &abort, Bytes::new())?).await;
         }
         sent
     }

@@ -1,21 +1,19 @@
 //! Questions to the gateway pods of this node: which endpoints they use, how many requests they have routed, and what they do with one.
 
+use bytes::Bytes;
+use hyper::{Request, StatusCode};
 use serde::Deserialize;
 use skep_client::Informer;
+use skep_http_client::{Client, Limits};
 use skep_object::Object;
 use skep_object::well_known::{GATEWAY_ADMIN_PORT, GATEWAY_LABEL, GATEWAY_NAMESPACE};
 use skep_reports::{Peer, RouteReport};
-use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpSocket;
 
-/// Time limit for an answer. A gateway waits up to a second for its requests to removed endpoints.
-const TIMEOUT: Duration = Duration::from_millis(1500);
-/// Maximum size of an answer in bytes.
-const MAX_ANSWER: u64 = 8 << 20;
+/// A gateway waits up to a second for its requests to removed endpoints.
+const LIMITS: Limits = Limits::new(Duration::from_millis(1500), 8 << 20);
 
 /// Returns the gateway pods of this node that may have clients, those that are not being deleted first.
 pub type Gateways = Arc<dyn Fn() -> Vec<Gateway> + Send + Sync>;
@@ -73,20 +71,13 @@ impl Gateway {
     }
 
     /// The body of the response for a path with its query.
-    pub async fn get(&self, target: &str) -> io::Result<String> {
-        let exchange = async {
-            let socket = if self.admin.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-            // Fails for an address of the other family; the kernel chooses one then.
-            let _ = socket.bind((self.node, 0).into());
-            let (mut stream, mut answer) = (socket.connect(self.admin).await?, String::new());
-            stream.write_all(format!("GET {target} HTTP/1.0\r\n\r\n").as_bytes()).await?;
-            stream.take(MAX_ANSWER).read_to_string(&mut answer).await?;
-            match answer.split_once("\r\n\r\n").unwrap_or_default() {
-                (head, body) if head.split(' ').nth(1) == Some("200") => Ok(body.to_owned()),
-                (_, body) => Err(io::Error::other(body.trim())),
-            }
-        };
-        tokio::time::timeout(TIMEOUT, exchange).await?
+    pub async fn get(&self, target: &str) -> anyhow::Result<String> {
+        let client = Client::new(None, None, |builder| builder.local_address(self.node))?;
+        let request = Request::get(format!("http://{}{target}", self.admin)).body(Bytes::new())?;
+        let response = client.send(request, LIMITS).await?;
+        let text = std::str::from_utf8(response.body())?;
+        anyhow::ensure!(response.status() == StatusCode::OK, "{}", text.trim());
+        Ok(text.to_owned())
     }
 
     /// Its requests by route and endpoint; none if it does not answer.

@@ -28,7 +28,7 @@ impl Applied {
 mod tests {
     use super::*;
     use std::sync::Arc;
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
     use tokio::net::TcpListener;
 
     #[tokio::test]
@@ -40,9 +40,10 @@ mod tests {
         let applied = Applied { maps: maps.subscribe(), gateways };
         for (body, reached) in [("7", 7), ("12", 9), ("?", 5)] {
             let gateway = async {
-                let (mut stream, mut request) = (listener.accept().await.unwrap().0, [0; 36]);
-                stream.read_exact(&mut request).await.unwrap();
-                assert_eq!(&request, b"GET /applied?revision=5 HTTP/1.0\r\n\r\n");
+                let mut stream = BufReader::new(listener.accept().await.unwrap().0);
+                let mut request = String::new();
+                stream.read_line(&mut request).await.unwrap();
+                assert_eq!(request, "GET /applied?revision=5 HTTP/1.1\r\n");
                 stream.write_all(format!("HTTP/1.0 200 OK\r\n\r\n{body}").as_bytes()).await.unwrap();
             };
             assert_eq!(tokio::join!(applied.reached(5), gateway).0, reached);

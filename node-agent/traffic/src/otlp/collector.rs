@@ -2,37 +2,25 @@
 
 use super::flags::Url;
 use super::messages;
-use anyhow::{Context as _, Result, anyhow, bail};
+use anyhow::{Context as _, Result, anyhow};
 use bytes::Bytes;
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use http_body_util::{BodyExt as _, Full, Limited};
-use hyper::client::conn::http1::{SendRequest, handshake};
-use hyper::header::{CONTENT_ENCODING, CONTENT_TYPE, HOST, HeaderName, HeaderValue, USER_AGENT};
+use hyper::header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderName, HeaderValue, USER_AGENT};
 use hyper::{HeaderMap, Request, Response, StatusCode};
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::TokioIo;
 use skep_base::Backoff;
-use skep_client::headers::retry_after;
-use skep_client::net::{Dialer, Proxy};
+use skep_http_client::{Client, Error, Limits, Proxy, dns, is_temporary, retry_after};
 use skep_object::budget::cut;
 use skep_tls::Authorities;
 use std::io::Write as _;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
-use tokio::task::JoinSet;
 use tokio::time::Instant;
-use tower::Service as _;
 
-/// Time limit of a request, with its connection.
-const TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum size of a response.
-const MAX_RESPONSE: usize = 64 << 10;
+const LIMITS: Limits = Limits::new(Duration::from_secs(10), 64 << 10);
 /// Pauses after failures, unless the receiver asks for a longer one.
 const RETRY: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(30));
 /// The longest pause that a receiver can ask for.
@@ -52,16 +40,33 @@ pub(super) struct Failure {
     pub(super) rejected: Option<u64>,
 }
 
-/// A connection, with the task that runs it and ends when it is dropped.
-type Connection = (SendRequest<Full<Bytes>>, JoinSet<hyper::Result<()>>);
+/// Namespace and name of the Service that a host name stands for.
+fn service_of(host: &str) -> Option<(&str, &str)> {
+    let [name, namespace, "svc", ..] = host.split('.').collect::<Vec<_>>()[..] else { return None };
+    Some((namespace, name))
+}
+
+/// Resolves the names of Services.
+struct ClusterIps(Services);
+
+impl dns::Resolve for ClusterIps {
+    fn resolve(&self, host: dns::Name) -> dns::Resolving {
+        let (namespace, name) = service_of(host.as_str()).unwrap_or_default();
+        let found = match (self.0)(namespace, name) {
+            Some(ip) => Ok(Box::new(std::iter::once(SocketAddr::new(ip, 0))) as dns::Addrs),
+            None => Err(format!("there is no Service {namespace}/{name} with a ClusterIP").into()),
+        };
+        Box::pin(std::future::ready(found))
+    }
+}
 
 /// A receiver.
 pub(super) struct Collector {
     url: Url,
     headers: Option<PathBuf>,
     services: Services,
-    proxy: Result<Option<Proxy>, &'static str>,
-    connection: Option<Connection>,
+    /// Made again after a failure, with the CAs that the machine trusts then.
+    client: Option<Client>,
     /// Number of requests in a row that were not accepted.
     failures: u32,
     /// The end of the pause after the last of them.
@@ -109,8 +114,7 @@ fn refusal(response: &Response<Bytes>) -> String {
 
 impl Collector {
     pub(super) fn new(url: Url, headers: Option<PathBuf>, services: Services) -> Self {
-        let proxy = if url.has_tls { Proxy::of_environment(&url.host) } else { Ok(None) };
-        Self { url, headers, services, proxy, connection: None, failures: 0, next: Instant::now() }
+        Self { url, headers, services, client: None, failures: 0, next: Instant::now() }
     }
 
     /// The time from which the next request may be sent.
@@ -120,9 +124,7 @@ impl Collector {
 
     /// Sends a body of [`compressed`].
     pub(super) async fn send(&mut self, body: Bytes) -> Result<(), Failure> {
-        let sent = tokio::time::timeout(TIMEOUT, self.exchange(body)).await;
-        let sent = sent.ok().with_context(|| format!("no answer within {} s", TIMEOUT.as_secs())).flatten();
-        let (why, is_final, rejected) = match sent {
+        let (why, is_final, rejected) = match self.exchange(body).await {
             Ok(response) if response.status().is_success() => {
                 self.failures = 0;
                 let (count @ 1.., message) = messages::rejected(response.body()) else { return Ok(()) };
@@ -134,10 +136,10 @@ impl Collector {
             }
             Ok(response) => {
                 self.pause(retry_after(response.headers()).unwrap_or_default());
-                (refusal(&response), !matches!(response.status().as_u16(), 429 | 502..=504), None)
+                (refusal(&response), !is_temporary(response.status()), None)
             }
             Err(error) => {
-                self.connection = None;
+                self.client = None;
                 self.pause(Duration::ZERO);
                 (format!("{error:#}"), false, None)
             }
@@ -156,64 +158,37 @@ impl Collector {
     }
 
     async fn exchange(&mut self, body: Bytes) -> Result<Response<Bytes>> {
-        let uri = &self.url.uri;
-        let mut request = Request::post(uri.path_and_query().map_or("/", |path| path.as_str()))
-            .header(HOST, uri.authority().map_or("", |authority| authority.as_str()))
+        let mut request = Request::post(&self.url.uri)
             .header(USER_AGENT, "skep-agent")
             .header(CONTENT_TYPE, "application/x-protobuf")
             .header(CONTENT_ENCODING, "gzip")
-            .body(Full::new(body))?;
+            .body(body)?;
         request
             .headers_mut()
             .extend(self.headers.as_deref().map(read_headers).transpose()?.unwrap_or_default());
-        let connection = match self.connection.take().filter(|(sender, _)| !sender.is_closed()) {
-            Some(connection) => connection,
-            None => self.connect().await?,
-        };
-        let (sender, _) = self.connection.insert(connection);
-        sender.ready().await?;
-        let response = sender
-            .send_request(request)
-            .await
-            .context("no valid response; the port must be that of OTLP over HTTP, not gRPC")?;
-        let (head, body) = response.into_parts();
-        let body = Limited::new(body, MAX_RESPONSE).collect().await;
-        if body.is_err() {
-            self.connection = None;
+        let client = self.client.take().map_or_else(|| self.new_client(Proxy::of_environment), Ok)?;
+        match self.client.insert(client).send(request, LIMITS).await {
+            Ok(response) => Ok(response),
+            // The status decides.
+            Err(Error::Body(_, head)) => Ok(*head),
+            Err(Error::Exchange(why)) => {
+                Err(anyhow!("no valid response; the port must be that of OTLP over HTTP, not gRPC: {why}"))
+            }
+            Err(error) => Err(error.into()),
         }
-        Ok(Response::from_parts(head, body.map(|all| all.to_bytes()).unwrap_or_default()))
     }
 
-    async fn connect(&self) -> Result<Connection> {
-        async fn begin(stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static) -> Result<Connection> {
-            let ((sender, connection), mut task) = (handshake(TokioIo::new(stream)).await?, JoinSet::new());
-            task.spawn(connection);
-            Ok((sender, task))
-        }
-        let Url { host, port, has_tls, uri } = &self.url;
-        let stream = match host.split('.').collect::<Vec<_>>()[..] {
-            [name, namespace, "svc", ..] => match (self.services)(namespace, name) {
-                Some(address) => TcpStream::connect((address, *port)).await?,
-                None => bail!("there is no Service {namespace}/{name} with a ClusterIP"),
-            },
-            _ => match self.proxy.clone().map_err(anyhow::Error::msg)? {
-                Some(proxy) => {
-                    let tunnel = Dialer::new(HttpConnector::new(), Some(&proxy)).call(uri.clone());
-                    tunnel.await.map_err(|error| anyhow!(error))?.into_inner()
-                }
-                None => TcpStream::connect((host.as_str(), *port)).await?,
-            },
-        };
-        if !has_tls {
-            return begin(stream).await;
-        }
-        let config = skep_tls::client(Authorities::system()?)?.with_no_client_auth();
-        begin(
-            tokio_rustls::TlsConnector::from(Arc::new(config))
-                .connect(host.clone().try_into()?, stream)
-                .await?,
-        )
-        .await
+    /// A client, with the proxy that `proxy_for` chooses for a receiver with TLS outside the cluster.
+    fn new_client(&self, proxy_for: impl Fn(&str) -> Result<Option<Proxy>, Error>) -> Result<Client> {
+        let Url { host, has_tls, .. } = &self.url;
+        let is_service = service_of(host).is_some();
+        let tls =
+            has_tls.then(|| anyhow::Ok(skep_tls::client(Authorities::system()?)?.with_no_client_auth()));
+        let proxy = if *has_tls && !is_service { proxy_for(host)? } else { None };
+        Ok(Client::new(tls.transpose()?, proxy, |builder| {
+            let builder = builder.pool_idle_timeout(None).tcp_keepalive(None);
+            if is_service { builder.dns_resolver(ClusterIps(self.services.clone())) } else { builder }
+        })?)
     }
 }
 
@@ -291,7 +266,8 @@ mod tests {
             None,
             Arc::new(|_, _| None),
         );
-        collector.proxy = Ok(Proxy::parse(&format!("http://{}", proxy.local_addr().unwrap())).ok());
+        let url = format!("http://{}", proxy.local_addr().unwrap());
+        collector.client = Some(collector.new_client(|_| Proxy::at(&url).map(Some)).unwrap());
         let asked = tokio::spawn(async move {
             let (mut stream, mut line) = (BufReader::new(proxy.accept().await.unwrap().0), String::new());
             stream.read_line(&mut line).await.unwrap();

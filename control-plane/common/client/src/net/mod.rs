@@ -25,7 +25,7 @@ pub use lines::{LineStream, lines};
 pub use list::parse as parse_list;
 pub use overrides::Overrides;
 pub use plugin::Plugin;
-pub use proxy::{Dialer, Proxy};
+pub use proxy::Proxy;
 pub use proxy_variables::ProxyVariables;
 pub use request::{HttpRequest, list_path, quote, watch_path};
 pub use response::{MAX_RESPONSE, collect, parse_answer, read_error};

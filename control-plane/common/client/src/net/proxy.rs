@@ -1,6 +1,5 @@
 //! TCP connections, which may go through a proxy.
 
-use super::ProxyVariables;
 use super::exchange::root_cause;
 use base64::{Engine, engine::general_purpose::STANDARD};
 use futures::TryFutureExt;
@@ -9,7 +8,6 @@ use http::{HeaderValue, Uri};
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::client::legacy::connect::proxy::{SocksV5, Tunnel};
 use std::error::Error;
-use std::net::IpAddr;
 use std::task::{Context, Poll};
 use tower::{BoxError, Service};
 
@@ -48,33 +46,6 @@ impl Proxy {
         });
         Ok(Proxy { address: address.parse().map_err(|_| invalid())?, is_socks, login })
     }
-
-    /// The proxy for a host outside the cluster, by the variables `HTTPS_PROXY` and `NO_PROXY`.
-    ///
-    /// # Errors
-    /// If its URL is invalid.
-    pub fn of_environment(host: &str) -> Result<Option<Self>, &'static str> {
-        let ProxyVariables { https: url, exceptions, .. } =
-            ProxyVariables::read(|name| std::env::var(name).ok());
-        if url.is_empty() || is_exempt(host, &exceptions) {
-            return Ok(None);
-        }
-        Proxy::parse(&url).map(Some).map_err(|_| "https-proxy must begin with http:// or socks5://")
-    }
-}
-
-/// Whether a list in the form of `NO_PROXY` has a host. The setting `no-proxy` differs from kubectl: `.example.org` also covers that name
-/// itself, and loopback is not exempt.
-fn is_exempt(host: &str, list: &str) -> bool {
-    let address = host.trim_matches(['[', ']']).parse::<IpAddr>().ok();
-    list.split(',').map(|item| item.trim().trim_start_matches("*.").trim_start_matches('.')).any(|item| {
-        let is_within = host.strip_suffix(item).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'));
-        item == "*"
-            || is_within
-            || skep_base::cidr::parse(item)
-                .zip(address)
-                .is_some_and(|(range, address)| range.contains(&address))
-    })
 }
 
 /// Decodes characters such as `%40`.
@@ -101,7 +72,7 @@ type Stream = <HttpConnector as Service<Uri>>::Response;
 
 /// Makes TCP connections.
 #[derive(Clone)]
-pub enum Dialer {
+pub(super) enum Dialer {
     /// To the server itself.
     Direct(HttpConnector),
     /// By the method CONNECT of HTTP.
@@ -112,7 +83,7 @@ pub enum Dialer {
 
 impl Dialer {
     /// Makes them with `tcp`, through a proxy if there is one.
-    pub fn new(tcp: HttpConnector, proxy: Option<&Proxy>) -> Self {
+    pub(super) fn new(tcp: HttpConnector, proxy: Option<&Proxy>) -> Self {
         let Some(Proxy { address, is_socks, login }) = proxy else { return Dialer::Direct(tcp) };
         if *is_socks {
             let socks = SocksV5::new(address.clone(), tcp);
@@ -166,14 +137,5 @@ mod tests {
     fn an_invalid_port_is_not_replaced_by_the_default() {
         let urls = ["http://a", "http://u:p@[::1]", "http://a:8", "http://a:99999", "http://a:x"];
         assert_eq!(urls.map(|url| Proxy::parse(url).is_ok()), [true, true, true, false, false]);
-    }
-
-    #[test]
-    fn exceptions_from_the_proxy_are_names_domains_and_ranges() {
-        let hosts = ["ca.lan", "a.ca.lan", "10.0.0.1", "[fd00::1]", "orca.lan", "example.com"];
-        assert_eq!(
-            hosts.map(|host| is_exempt(host, ".ca.lan, 10.0.0.0/8,fd00::/8,")),
-            [true, true, true, true, false, false]
-        );
     }
 }

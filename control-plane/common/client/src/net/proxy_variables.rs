@@ -7,9 +7,9 @@ use std::net::IpAddr;
 /// The values of `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY`. The default has no proxy.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct ProxyVariables {
-    pub(super) https: String,
+    https: String,
     http: String,
-    pub(super) exceptions: String,
+    exceptions: String,
 }
 
 impl ProxyVariables {

@@ -6,21 +6,21 @@ use crate::bootstrap_token::Token;
 use anyhow::{Context, Result, anyhow, bail};
 use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
-use http_body_util::{BodyExt, Empty};
-use hyper_util::client::legacy::Client;
-use hyper_util::rt::TokioExecutor;
 use jiff::{SignedDuration, Timestamp};
 use rustls::{CertificateError, ClientConfig, RootCertStore};
 use rustls_pki_types::{CertificateDer, pem::PemObject};
 use serde::Deserialize;
 use serde_json::Value;
 use skep_host::servers::reach;
+use skep_http_client::{Client, Error, Limits};
 use skep_streams::pin::{self, Pin};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 const INFO: &str = "/api/v1/namespaces/kube-public/configmaps/cluster-info";
 const LIMIT: Duration = Duration::from_secs(10);
+/// Maximum size of a response in bytes: that of the largest object.
+const LARGEST: usize = 3 << 20;
 /// Larger differences between the clocks are reported.
 const SKEW: SignedDuration = SignedDuration::from_mins(5);
 /// Number of comparisons of clocks, and the time between two of them. They are spread over a second.
@@ -175,20 +175,13 @@ fn fetch_unverified(base: &str) -> Result<Answer> {
 /// The status and body of a response, and what its date says about the clocks.
 fn get(base: &str, path: &str, tls: ClientConfig, limit: Duration) -> Result<(u16, Bytes, Difference)> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let connector =
-        hyper_rustls::HttpsConnectorBuilder::new().with_tls_config(tls).https_only().enable_http1().build();
-    let client: Client<_, Empty<Bytes>> = Client::builder(TokioExecutor::new()).build(connector);
-    let uri = format!("{base}{path}").parse().with_context(|| format!("{base} is not a valid address"))?;
-    let exchange = async {
-        let response = client.get(uri).await?;
-        let (head, body) = response.into_parts();
-        anyhow::Ok((head, body.collect().await?.to_bytes()))
-    };
+    let client = Client::new(Some(tls), None, |builder| builder.https_only(true))?;
+    let request = http::Request::get(format!("{base}{path}")).body(Bytes::new());
+    let request = request.with_context(|| format!("{base} is not a valid address"))?;
     let before = Timestamp::now();
-    let answer = runtime.block_on(async { tokio::time::timeout(limit, exchange).await });
+    let answer = runtime.block_on(client.send(request, Limits::new(limit, LARGEST)));
     let after = Timestamp::now();
-    let (head, body) =
-        answer.with_context(|| format!("{base} did not answer within {} s", limit.as_secs()))??;
+    let (head, body) = answer.with_context(|| format!("cannot ask {base}"))?.into_parts();
     let date = head.headers.get(http::header::DATE).and_then(|date| date.to_str().ok());
     let date = date.and_then(|date| jiff::fmt::rfc2822::DateTimeParser::new().parse_timestamp(date).ok());
     let clock = date.map_or(Difference::UNKNOWN, |date| Difference::new(before, date, after));
@@ -214,15 +207,10 @@ fn fetch(base: &str, tls: ClientConfig) -> Result<Answer> {
     Ok(Answer { map, clock })
 }
 
-/// The TLS error in an error. I/O errors may wrap it without naming it as their source.
-fn tls_error<'a>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a rustls::Error> {
-    let wrapped = error.downcast_ref::<std::io::Error>().and_then(std::io::Error::get_ref);
-    error.downcast_ref().or_else(|| tls_error(wrapped?))
-}
-
 /// Explains why the server's certificate could not be verified.
 fn explain(error: anyhow::Error, address: &str, server: &str, skew: SignedDuration) -> anyhow::Error {
-    let reason = error.chain().find_map(|cause| tls_error(cause)).cloned();
+    let reason =
+        if let Some(Error::Tls(reason)) = error.downcast_ref() { Some(reason.clone()) } else { None };
     let ours = server.trim_start_matches("https://");
     match reason {
         _ if skew.abs() > SKEW => {
