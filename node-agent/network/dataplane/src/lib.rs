@@ -62,7 +62,6 @@ mod remotes;
 mod replaced_maps;
 mod report;
 mod room;
-mod route_netlink;
 pub mod rows;
 mod segments;
 mod service_addresses;

@@ -4,9 +4,7 @@
 use std::io;
 
 use skep_abi::Addr;
-
-use crate::route_netlink;
-use crate::sock_diag::{NLM_F_ACK, error_number};
+use skep_netlink::protocols::NETLINK_ROUTE;
 
 const IFA_FLAGS: u16 = 8;
 /// `IFA_F_NODAD`, `IFA_F_NOPREFIXROUTE` and `IFA_F_MCAUTOJOIN`.
@@ -14,10 +12,10 @@ const FLAGS: u32 = 0x2 | 0x200 | 0x400;
 
 /// Joins a group, unless the interface is a member.
 pub(crate) fn join(ifindex: u32, group: Addr) -> io::Result<()> {
-    match change(libc::RTM_NEWADDR, ifindex, group)? {
+    match change(libc::RTM_NEWADDR, ifindex, group) {
         // The membership stays when the interface goes down and loses its addresses.
-        0 | libc::EEXIST | libc::EADDRINUSE => Ok(()),
-        error => Err(io::Error::from_raw_os_error(error)),
+        Err(error) if matches!(error.raw_os_error(), Some(libc::EEXIST | libc::EADDRINUSE)) => Ok(()),
+        result => result,
     }
 }
 
@@ -26,13 +24,12 @@ pub(crate) fn leave(ifindex: u32, group: Addr) {
     let _ = change(libc::RTM_DELADDR, ifindex, group);
 }
 
-/// Returns the kernel's error number.
-fn change(kind: u16, ifindex: u32, group: Addr) -> io::Result<i32> {
+fn change(kind: u16, ifindex: u32, group: Addr) -> io::Result<()> {
     let mut body = vec![libc::AF_INET6 as u8, Addr::BITS as u8, 0, 0];
     body.extend(ifindex.to_ne_bytes());
     body.extend([20, libc::IFA_LOCAL].map(u16::to_ne_bytes).as_flattened());
     body.extend(group.words.map(u32::to_ne_bytes).as_flattened());
     body.extend([8, IFA_FLAGS].map(u16::to_ne_bytes).as_flattened());
     body.extend(FLAGS.to_ne_bytes());
-    Ok(error_number(&route_netlink::request(kind, NLM_F_ACK, &body)?.1))
+    skep_netlink::get(NETLINK_ROUTE, kind, &body).map(drop)
 }

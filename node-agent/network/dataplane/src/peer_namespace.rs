@@ -2,7 +2,8 @@
 
 use std::io;
 
-use crate::route_netlink;
+use skep_netlink::protocols::NETLINK_ROUTE;
+use skep_netlink::{bytes, value};
 
 /// Length of `struct ifinfomsg`.
 const LINK: usize = 16;
@@ -13,18 +14,10 @@ const IFLA_LINK_NETNSID: u16 = 37;
 pub(crate) fn id(ifindex: u32) -> io::Result<Option<u32>> {
     let mut link = [0; LINK];
     link[4..8].copy_from_slice(&ifindex.to_ne_bytes());
-    let (kind, body) = route_netlink::request(libc::RTM_GETLINK, 0, &link)?;
-    Ok(read(&body).filter(|_| kind == libc::RTM_NEWLINK))
-}
-
-fn read(body: &[u8]) -> Option<u32> {
-    let mut attributes = body.get(LINK..)?;
-    loop {
-        let ([a, b, c, d], value) = attributes.split_first_chunk::<4>()?;
-        if u16::from_ne_bytes([*c, *d]) == IFLA_LINK_NETNSID {
-            return i32::from_ne_bytes(*value.first_chunk()?).try_into().ok();
-        }
-        let length = usize::from(u16::from_ne_bytes([*a, *b])).max(4);
-        attributes = attributes.get(length.next_multiple_of(4)..)?;
-    }
+    let answer = match skep_netlink::get(NETLINK_ROUTE, libc::RTM_GETLINK, &link) {
+        Err(error) if error.raw_os_error() == Some(libc::ENODEV) => return Ok(None),
+        answer => answer?,
+    };
+    let id = answer.get(LINK..).and_then(|attributes| bytes(value(attributes, IFLA_LINK_NETNSID)?, 0));
+    Ok(id.and_then(|id| i32::from_ne_bytes(id).try_into().ok()))
 }

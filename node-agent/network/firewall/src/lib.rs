@@ -11,7 +11,6 @@ mod firewalld;
 mod flow;
 mod iptables;
 mod legacy;
-mod netlink;
 mod nftables;
 mod pod_traffic;
 mod programs;

@@ -9,9 +9,9 @@ use libc::{
     RTN_UNICAST,
 };
 use nix::net::if_::if_indextoname;
-use rtnetlink::sys::protocols::NETLINK_ROUTE;
+use skep_netlink::protocols::NETLINK_ROUTE;
 
-use super::netlink::{IPV4, IPV6, bytes, dump, get, value};
+use skep_netlink::{IPV4, IPV6, bytes, dump, get, value};
 
 /// Length of `struct rtmsg` and of `struct fib_rule_hdr`.
 const HEADER_LEN: usize = 12;

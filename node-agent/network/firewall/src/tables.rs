@@ -4,9 +4,9 @@
 use std::collections::BTreeSet;
 use std::io;
 
-use rtnetlink::sys::protocols::NETLINK_NETFILTER;
+use skep_netlink::protocols::NETLINK_NETFILTER;
 
-use super::netlink::{bytes, dump, text, value};
+use skep_netlink::{bytes, dump, text, value};
 
 /// Type of the request for tables: `NFT_MSG_GETTABLE` of the subsystem nftables.
 const GET_TABLES: u16 = 10 << 8 | 1;

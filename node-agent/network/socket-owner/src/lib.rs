@@ -4,19 +4,12 @@
 //! The kernel tells the owner of a socket by netlink (`linux/inet_diag.h`, `man 7 sock_diag`). That needs no capability, and takes the same
 //! short time however many sockets there are.
 
-use nix::errno::Errno;
-use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, send, socket};
+use netlink_packet_sock_diag::inet::{ExtensionFlags, InetRequest, InetResponseHeader, SocketId, StateFlags};
+use netlink_packet_sock_diag::{AF_INET, AF_INET6, IPPROTO_TCP, SOCK_DIAG_BY_FAMILY, TCP_LISTEN};
+use skep_netlink::protocols::NETLINK_SOCK_DIAG;
+use skep_netlink::{Parseable as _, encode};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::os::fd::AsRawFd as _;
-
-const SOCK_DIAG_BY_FAMILY: u16 = 20;
-const NLM_F_REQUEST: u16 = 1;
-const TCP_LISTEN: u8 = 10;
-/// Length of `struct nlmsghdr`.
-const HEADER: usize = 16;
-/// Length of that with `struct inet_diag_req_v2`.
-const REQUEST: u32 = 72;
 
 /// A TCP socket of this network namespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,28 +18,22 @@ struct Socket {
     /// The user who has opened it; none if no process has it any more, or yet.
     owner: Option<u32>,
     /// Unique until reboot.
-    cookie: [u32; 2],
+    cookie: [u8; 8],
 }
 
 impl Socket {
     /// The socket that gets the packets from `remote` to `local`: a connected one, or else one that listens.
     fn find(local: SocketAddr, remote: SocketAddr) -> io::Result<Option<Self>> {
-        let (family, kind) = (AddressFamily::Netlink, SockType::Raw);
-        let netlink = socket(family, kind, SockFlag::SOCK_CLOEXEC, SockProtocol::NetlinkSockDiag)?;
-        send(netlink.as_raw_fd(), &request(local, remote), MsgFlags::empty())?;
-        // The kernel has answered when `send` returns.
-        let mut answer = [0; 1024];
-        recv(netlink.as_raw_fd(), &mut answer, MsgFlags::MSG_DONTWAIT)?;
-        let word = |at: usize| u32::from_ne_bytes([0, 1, 2, 3].map(|byte| answer[HEADER + at + byte]));
-        if answer[4..6] != SOCK_DIAG_BY_FAMILY.to_ne_bytes() {
-            return match Errno::from_raw(word(0).cast_signed().wrapping_neg()) {
-                Errno::ENOENT => Ok(None),
-                error => Err(error.into()),
+        let answer =
+            match skep_netlink::get(NETLINK_SOCK_DIAG, SOCK_DIAG_BY_FAMILY, &encode(&request(local, remote)))
+            {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+                answer => answer?,
             };
-        }
-        // In `struct inet_diag_msg`. A socket without a file may seem to be root's.
-        let (state, cookie, user, inode) = (answer[HEADER + 1], [word(44), word(48)], word(64), word(68));
-        Ok(Some(Socket { listens: state == TCP_LISTEN, owner: (inode != 0).then_some(user), cookie }))
+        let found = InetResponseHeader::parse(&answer[..]).map_err(io::Error::other)?;
+        // A socket without a file may seem to be root's.
+        let owner = (found.inode != 0).then_some(found.uid);
+        Ok(Some(Socket { listens: found.state == TCP_LISTEN, owner, cookie: found.socket_id.cookie }))
     }
 
     /// The other end of a connection, if that is in this network namespace.
@@ -60,27 +47,22 @@ impl Socket {
     }
 }
 
-fn request(local: SocketAddr, remote: SocketAddr) -> Vec<u8> {
-    let bytes = |address: SocketAddr| match address.ip().to_canonical() {
-        IpAddr::V4(ip) => [&ip.octets()[..], &[0; 12]].concat(),
-        IpAddr::V6(ip) => ip.octets().to_vec(),
-    };
-    let family = if local.ip().to_canonical().is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
-    [
-        &REQUEST.to_ne_bytes()[..],
-        &SOCK_DIAG_BY_FAMILY.to_ne_bytes(),
-        &NLM_F_REQUEST.to_ne_bytes(),
-        &[0; 8], // sequence and port ID
-        &[family as u8, SockProtocol::Tcp as u8, 0, 0],
-        &[0xff; 4], // all states
-        &local.port().to_be_bytes(),
-        &remote.port().to_be_bytes(),
-        &bytes(local),
-        &bytes(remote),
-        &[0; 4],    // any interface
-        &[0xff; 8], // any cookie
-    ]
-    .concat()
+fn request(local: SocketAddr, remote: SocketAddr) -> InetRequest {
+    InetRequest {
+        family: if local.ip().to_canonical().is_ipv4() { AF_INET } else { AF_INET6 },
+        protocol: IPPROTO_TCP,
+        extensions: ExtensionFlags::empty(),
+        states: StateFlags::all(),
+        socket_id: SocketId {
+            source_port: local.port(),
+            destination_port: remote.port(),
+            source_address: local.ip().to_canonical(),
+            destination_address: remote.ip().to_canonical(),
+            // Any interface, and any cookie.
+            interface_id: 0,
+            cookie: [0xff; 8],
+        },
+    }
 }
 
 /// Whether the client of an accepted connection with these addresses is on this machine, and is root or the user of this process.

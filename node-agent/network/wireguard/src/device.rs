@@ -12,11 +12,9 @@ use netlink_packet_wireguard::{
     WireguardPeerAttribute as PeerAttribute, WireguardPeerFlags as PeerFlags,
 };
 use ring::rand::{SecureRandom as _, SystemRandom};
-use rtnetlink::packet_core::{
-    Emitable, NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload, ParseableParametrized,
-};
-use rtnetlink::sys::{Socket, protocols::NETLINK_GENERIC};
 use skep_base::cidr::IpNet;
+use skep_netlink::protocols::NETLINK_GENERIC;
+use skep_netlink::{Emitable, NLM_F_ACK, NLM_F_DUMP, Netlink, ParseableParametrized, encode};
 use std::collections::BTreeMap;
 use std::io;
 
@@ -52,7 +50,7 @@ struct Dump {
 
 /// An existing WireGuard interface in the network namespace of the thread that has opened it.
 pub struct Device {
-    socket: Socket,
+    socket: Netlink,
     /// The number of WireGuard's netlink family.
     family: u16,
     name: &'static str,
@@ -64,7 +62,7 @@ impl Device {
     /// # Errors
     /// When the kernel has no WireGuard.
     pub fn open(name: &'static str) -> io::Result<Self> {
-        let mut device = Self { socket: Socket::new(NETLINK_GENERIC)?, family: 0, name };
+        let mut device = Self { socket: Netlink::open(NETLINK_GENERIC)?, family: 0, name };
         let nlas = vec![GenlCtrlAttrs::FamilyName(WireguardMessage::family_name().to_owned())];
         let answers = device.request(GenlCtrl { cmd: GenlCtrlCmd::GetFamily, nlas }, NLM_F_ACK)?;
         let family = answers.iter().flat_map(|answer| &answer.nlas).find_map(|attribute| match attribute {
@@ -181,33 +179,16 @@ impl Device {
     {
         let mut request = GenlMessage::from_payload(payload);
         request.set_resolved_family_id(self.family);
-        let mut request = NetlinkMessage::from(request);
-        request.header.flags = NLM_F_REQUEST | flags;
         request.finalize();
-        let mut bytes = vec![0; request.buffer_len()];
-        request.serialize(&mut bytes);
-        self.socket.send(&bytes, 0)?;
-        let mut answers = Vec::new();
-        loop {
-            let (datagram, _) = self.socket.recv_from_full()?;
-            let mut rest = datagram.as_slice();
-            while !rest.is_empty() {
-                // Without the parser's error, which may quote the private key.
-                let answer = NetlinkMessage::<GenlMessage<F>>::deserialize(rest)
-                    .map_err(|_| io::Error::other("the kernel's answer cannot be read"))?;
-                rest = rest.get((answer.header.length as usize).next_multiple_of(4)..).unwrap_or_default();
-                let code = match answer.payload {
-                    NetlinkPayload::InnerMessage(message) => {
-                        answers.push(message.payload);
-                        continue;
-                    }
-                    NetlinkPayload::Done(end) => end.code,
-                    NetlinkPayload::Error(end) => end.raw_code(),
-                    _ => continue,
-                };
-                return if code == 0 { Ok(answers) } else { Err(io::Error::from_raw_os_error(-code)) };
-            }
-        }
+        let (kind, mut answers) = (request.family_id(), Vec::new());
+        self.socket.exchange(&skep_netlink::request(kind, flags, &encode(&request)), &mut |payload| {
+            answers.push(GenlMessage::<F>::parse_with_param(payload, kind).map(|message| message.payload));
+        })?;
+        // Without the parser's error, which may quote the private key.
+        answers
+            .into_iter()
+            .collect::<Result<_, _>>()
+            .map_err(|_| io::Error::other("the kernel's answer cannot be read"))
     }
 }
 

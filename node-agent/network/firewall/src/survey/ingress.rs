@@ -1,11 +1,11 @@
 //! Filters and eBPF programs of others at the ingress of an interface. They miss the packets that Skep's program redirects. Constants are
 //! from `linux/rtnetlink.h` and `linux/pkt_cls.h`.
 
-use crate::netlink::{bytes, dump, text, value};
 use nix::libc::{RTM_GETTFILTER, TCA_KIND, TCA_OPTIONS};
 use nix::net::if_::if_nametoindex;
-use rtnetlink::sys::protocols::NETLINK_ROUTE;
 use skep_dataplane::ingress_programs;
+use skep_netlink::protocols::NETLINK_ROUTE;
+use skep_netlink::{bytes, dump, text, value};
 use std::io;
 
 /// Length of `struct tcmsg`.

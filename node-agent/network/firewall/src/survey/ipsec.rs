@@ -1,8 +1,8 @@
 //! The IPsec policies that the kernel looks up when it forwards a packet. Constants are from `linux/xfrm.h`.
 
-use crate::netlink::{IPV4, IPV6, bytes, dump, get, value};
 use ipnet::IpNet;
-use rtnetlink::sys::protocols::NETLINK_XFRM;
+use skep_netlink::protocols::NETLINK_XFRM;
+use skep_netlink::{IPV4, IPV6, bytes, dump, get, value};
 use std::io;
 use std::net::IpAddr;
 

@@ -6,9 +6,9 @@ mod ipsec;
 mod nftables;
 mod routing_rules;
 
-use crate::netlink::IPV6;
 use crate::{ChainName, IpFamily, PodTraffic, Refusal, Rules, interfaces_to, legacy_chains};
 use ipnet::IpNet;
+use skep_netlink::IPV6;
 use std::io;
 
 /// What a host does with forwarded packets. Each kind takes precedence over those before it.

@@ -3,9 +3,9 @@
 //!
 //! Chains of the family `bridge` run on both paths. A flowtable gets its connections from a rule in one of these chains.
 
-use crate::netlink::{IPV4, IPV6, bytes, dump, text, value};
 use crate::{ChainName, TableFlag, tables_with};
-use rtnetlink::sys::protocols::NETLINK_NETFILTER;
+use skep_netlink::protocols::NETLINK_NETFILTER;
+use skep_netlink::{IPV4, IPV6, bytes, dump, text, value};
 use std::io;
 
 /// Type of the request for chains: `NFT_MSG_GETCHAIN` of the subsystem nftables.

@@ -1,8 +1,8 @@
 //! Rules of policy routing (`ip rule`), which include those of VRFs. Constants are from `linux/fib_rules.h`.
 
-use crate::netlink::{IPV4, IPV6, bytes, dump, value};
 use nix::libc::RTM_GETRULE;
-use rtnetlink::sys::protocols::NETLINK_ROUTE;
+use skep_netlink::protocols::NETLINK_ROUTE;
+use skep_netlink::{IPV4, IPV6, bytes, dump, value};
 use std::io;
 
 /// Length of `struct fib_rule_hdr`.

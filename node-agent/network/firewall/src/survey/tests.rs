@@ -53,7 +53,7 @@ fn rules_for_forwarded_packets() -> Vec<(String, String)> {
         let script = format!("tc qdisc add dev eth0 {qdisc}; tc filter add dev eth0 ingress {FILTER}");
         all.push((script, "a tc filter (bpf) at the ingress of eth0".to_owned()));
     }
-    if crate::netlink::get(rtnetlink::sys::protocols::NETLINK_XFRM, ipsec::GET_DEFAULTS, &[0; 4]).is_ok() {
+    if skep_netlink::get(skep_netlink::protocols::NETLINK_XFRM, ipsec::GET_DEFAULTS, &[0; 4]).is_ok() {
         all.push((
             "ip xfrm policy setdefault fwd block".to_owned(),
             "the default policy of IPsec".to_owned(),
