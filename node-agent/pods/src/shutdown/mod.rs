@@ -3,10 +3,11 @@
 pub mod plan;
 
 use crate::shutdown::plan::{MESSAGE, Policy, REASON};
-use crate::systemd::logind::{DelayLock, Logind};
+use crate::systemd::logind::Logind;
 use crate::workers::Pods;
 use crate::workers::admission::has_released_volumes;
 use crate::workers::worker::{Message, Termination};
+use futures::StreamExt as _;
 use skep_client::Severity;
 use skep_pods_lifecycle::pod::admit::{NODE_SHUTDOWN, is_static};
 use skep_pods_lifecycle::pod::rules::terminal_phase;
@@ -45,12 +46,9 @@ impl ShutdownWatcher {
             return;
         }
         loop {
-            let error = match Logind::find() {
-                None => "it is not running".to_owned(),
-                Some(logind) => match self.follow(&logind).await {
-                    Ok(()) => "the connection was lost".to_owned(),
-                    Err(error) => error.to_string(),
-                },
+            let error = match self.follow().await {
+                Ok(()) => "the connection was lost".to_owned(),
+                Err(error) => error.to_string(),
             };
             self.report(Some(format!(
                 "a shutdown does not wait for pods: start systemd-logind ({error}), or remove shutdown-grace-period"
@@ -70,8 +68,7 @@ impl ShutdownWatcher {
 
     /// The seconds for which logind delays a shutdown now.
     async fn granted(&self, logind: &Logind) -> io::Result<u64> {
-        let (logind, wanted) = (logind.clone(), self.policy.total());
-        let granted = blocking(move || logind.longest_delay()).await?.as_secs();
+        let (granted, wanted) = (logind.longest_delay().await?.as_secs(), self.policy.total());
         self.report((granted < wanted).then(|| {
             format!(
                 "a shutdown waits only {granted} of {wanted} s for pods: raise the last InhibitDelayMaxSec in \
@@ -82,22 +79,18 @@ impl ShutdownWatcher {
     }
 
     /// Follows shutdowns until the connection is lost.
-    async fn follow(&self, logind: &Logind) -> io::Result<()> {
-        let (own, seconds) = (logind.clone(), self.policy.total());
-        let (mut announcements, lock) = blocking(move || {
-            // First, so that no announcement is missed.
-            let announcements = own.announcements()?;
-            let lock = DelayLock::take()?;
-            if let Err(error) = own.allow_delay(seconds) {
-                tracing::warn!(%error, "cannot raise the time for which systemd-logind delays a shutdown");
-            }
-            Ok((announcements, lock))
-        })
-        .await?;
+    async fn follow(&self) -> io::Result<()> {
+        let (logind, seconds) = (&Logind::find().await?, self.policy.total());
+        // First, so that no announcement is missed.
+        let mut announcements = logind.announcements().await?;
+        let lock = logind.lock().await?;
+        if let Err(error) = logind.allow_delay(seconds).await {
+            tracing::warn!(%error, "cannot raise the time for which systemd-logind delays a shutdown");
+        }
         let (mut lock, mut granted) = (Some(lock), self.granted(logind).await?);
         tracing::info!(seconds = seconds.min(granted), "a shutdown of the machine waits for pods");
         loop {
-            let begins = match tokio::time::timeout(RECHECK, announcements.recv()).await {
+            let begins = match tokio::time::timeout(RECHECK, announcements.next()).await {
                 Ok(Some(begins)) => begins,
                 Ok(None) => return Ok(()),
                 Err(_) => {
@@ -112,14 +105,9 @@ impl ShutdownWatcher {
             if begins {
                 tracing::info!("the machine is shutting down; ending pods");
                 self.end_pods(&self.policy.within(granted)).await;
-                let held = lock.take();
-                blocking(move || {
-                    drop(held);
-                    Ok(())
-                })
-                .await?;
+                lock = None;
             } else if lock.is_none() {
-                lock = Some(blocking(DelayLock::take).await?);
+                lock = Some(logind.lock().await?);
             }
         }
     }
@@ -171,8 +159,4 @@ async fn until(limit: Duration, done: impl Fn() -> bool) -> bool {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     true
-}
-
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
-    tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
 }

@@ -1,65 +1,65 @@
 //! systemd-logind announces shutdowns of the machine, and delays them while a program holds an inhibitor lock.
 //! Source: the documentation of `org.freedesktop.login1`; kubelet `nodeshutdown/systemd/inhibit_linux.go`.
 
-use super::message::{Method, Writer};
-use super::{Connection, bus, invalid_response, manager};
-use std::io::{self, Read, Write};
+use super::{BUS, ManagerProxy, TIMEOUT, failure, open};
+use futures::{Stream, StreamExt as _};
+use std::io;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
 use std::time::Duration;
-use tokio::sync::mpsc;
+use zbus::proxy::CacheProperties;
 
-const SERVICE: &str = "org.freedesktop.login1";
-const OBJECT: &str = "/org/freedesktop/login1";
-const INTERFACE: &str = "org.freedesktop.login1.Manager";
-const ANNOUNCEMENT: &str = "PrepareForShutdown";
-const RULE: &str = "type='signal',interface='org.freedesktop.login1.Manager',member='PrepareForShutdown'";
 const CONFIG: &str = "/etc/systemd/logind.conf.d/zz-skep.conf";
-/// Reads a property.
-const GET: Method = Method {
-    service: SERVICE,
-    path: OBJECT,
-    interface: "org.freedesktop.DBus.Properties",
-    name: "Get",
-    signature: "ss",
-};
 /// Signal that makes logind read its configuration again.
-const SIGHUP: u32 = 1;
+const SIGHUP: i32 = 1;
 
-/// Client of systemd-logind.
-#[derive(Debug, Clone)]
-pub struct Logind {
-    bus: PathBuf,
+#[zbus::proxy(
+    interface = "org.freedesktop.login1.Manager",
+    default_service = "org.freedesktop.login1",
+    default_path = "/org/freedesktop/login1"
+)]
+trait Login {
+    fn inhibit(&self, what: &str, who: &str, why: &str, mode: &str) -> zbus::Result<DelayLock>;
+    #[zbus(property, name = "InhibitDelayMaxUSec")]
+    fn inhibit_delay_max_usec(&self) -> zbus::Result<u64>;
+    #[zbus(signal)]
+    fn prepare_for_shutdown(&self, begins: bool) -> zbus::Result<()>;
+}
+
+/// A lock that delays shutdowns until it is dropped, or the agent ends for any reason.
+pub(crate) type DelayLock = zbus::OwnedFd;
+
+/// A connection to systemd-logind.
+pub(crate) struct Logind {
+    login: LoginProxy<'static>,
     /// File that raises the maximum delay. The last name wins, and Ubuntu has `unattended-upgrades-logind-maxdelay.conf`.
     config: PathBuf,
 }
 
 impl Logind {
-    /// That of this machine, if it runs.
-    pub fn find() -> Option<Self> {
-        let runs = Path::new("/run/systemd/seats").is_dir();
-        runs.then(|| Self { bus: "/run/dbus/system_bus_socket".into(), config: CONFIG.into() })
+    /// Connects to that of this machine.
+    pub(crate) async fn find() -> io::Result<Self> {
+        if !Path::new("/run/systemd/seats").is_dir() {
+            return Err(io::Error::other("it is not running"));
+        }
+        Self::at(Path::new(BUS), CONFIG.into()).await
     }
 
-    fn connect(&self) -> io::Result<Connection> {
-        let mut connection = Connection::open(&self.bus)?;
-        connection.ask(&bus("Hello", ""), Writer::default())?;
-        Ok(connection)
+    async fn at(bus: &Path, config: PathBuf) -> io::Result<Self> {
+        let connection =
+            tokio::time::timeout(TIMEOUT, open(bus, |builder| builder)).await?.map_err(failure)?;
+        let login = LoginProxy::builder(&connection).cache_properties(CacheProperties::No).build().await;
+        Ok(Self { login: login.map_err(failure)?, config })
     }
 
     /// The longest time for which it delays a shutdown.
-    pub(crate) fn longest_delay(&self) -> io::Result<Duration> {
-        let mut body = Writer::default();
-        body.text(INTERFACE);
-        body.text("InhibitDelayMaxUSec");
-        let (answer, _) = self.connect()?.ask(&GET, body)?;
-        answer.numbers.first().copied().map(Duration::from_micros).ok_or_else(invalid_response)
+    pub(crate) async fn longest_delay(&self) -> io::Result<Duration> {
+        self.login.inhibit_delay_max_usec().await.map(Duration::from_micros).map_err(failure)
     }
 
     /// Asks that a shutdown can be delayed for so long, which another file may overrule; as the kubelet does, by a configuration file if necessary.
-    pub(crate) fn allow_delay(&self, seconds: u64) -> io::Result<()> {
+    pub(crate) async fn allow_delay(&self, seconds: u64) -> io::Result<()> {
         let wanted = Duration::from_secs(seconds);
-        if self.longest_delay()? >= wanted {
+        if self.longest_delay().await? >= wanted {
             return Ok(());
         }
         if let Some(dir) = self.config.parent() {
@@ -71,144 +71,100 @@ impl Logind {
         std::fs::write(&self.config, text)?;
         // The name of earlier versions.
         let _ = std::fs::remove_file(self.config.with_file_name("99-skep.conf"));
-        let mut body = Writer::default();
-        body.text("systemd-logind.service");
-        body.text("all");
-        body.number(SIGHUP);
-        self.connect()?.ask(&manager("KillUnit", "ssi"), body)?;
+        let manager = ManagerProxy::new(self.login.inner().connection()).await.map_err(failure)?;
+        manager.kill_unit("systemd-logind.service", "all", SIGHUP).await.map_err(failure)?;
         // It reads its configuration soon after the signal.
         for _ in 0..10 {
-            if self.longest_delay()? >= wanted {
+            if self.longest_delay().await? >= wanted {
                 break;
             }
-            std::thread::sleep(Duration::from_millis(200));
+            tokio::time::sleep(Duration::from_millis(200)).await;
         }
         Ok(())
     }
 
-    /// Sends `true` when a shutdown begins, and `false` when it was cancelled. The channel closes when the connection is lost.
-    pub(crate) fn announcements(&self) -> io::Result<mpsc::UnboundedReceiver<bool>> {
-        let mut connection = self.connect()?;
-        let mut rule = Writer::default();
-        rule.text(RULE);
-        connection.ask(&bus("AddMatch", "s"), rule)?;
-        connection.stream.get_ref().set_read_timeout(None)?;
-        let (tx, rx) = mpsc::unbounded_channel();
-        std::thread::Builder::new().name("logind".to_owned()).spawn(move || {
-            while let Ok(message) = connection.receive() {
-                let begins = message.numbers.first().is_some_and(|flag| *flag != 0);
-                if message.signal.as_deref() == Some(ANNOUNCEMENT) && tx.send(begins).is_err() {
-                    return;
-                }
-            }
-        })?;
-        Ok(rx)
-    }
-}
-
-/// A lock that delays shutdowns until it is dropped, or the agent ends for any reason.
-///
-/// systemd-inhibit holds it while its command runs, and that ends with its input.
-pub(crate) struct DelayLock(Child);
-
-impl DelayLock {
-    pub(crate) fn take() -> io::Result<Self> {
-        let mut command = Command::new("systemd-inhibit");
-        command.args([
-            "--what=shutdown",
-            "--mode=delay",
-            "--who=skep-agent",
-            "--why=Pods need time to end",
-            "cat",
-        ]);
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
-        let child = command.spawn().map_err(|error| {
-            io::Error::new(error.kind(), format!("cannot start systemd-inhibit: {error}"))
-        })?;
-        let mut lock = Self(child);
-        // The command starts when the lock is held.
-        lock.echo().map_err(|error| {
-            io::Error::new(
-                error.kind(),
-                format!("systemd-inhibit got no lock: {error}; `systemd-inhibit --list` must work"),
-            )
-        })?;
-        Ok(lock)
+    /// `true` when a shutdown begins, and `false` when it was cancelled. Signals of other programs than logind do not count. The stream
+    /// ends when the connection is lost.
+    pub(crate) async fn announcements(&self) -> io::Result<impl Stream<Item = bool> + Unpin + use<>> {
+        let signals = self.login.receive_prepare_for_shutdown().await.map_err(failure)?;
+        Ok(signals.filter_map(|signal| std::future::ready(signal.args().ok().map(|args| args.begins))))
     }
 
-    fn echo(&mut self) -> io::Result<()> {
-        let (input, output) = (self.0.stdin.as_mut(), self.0.stdout.as_mut());
-        let (Some(input), Some(output)) = (input, output) else { return Err(invalid_response()) };
-        input.write_all(b"\n")?;
-        output.read_exact(&mut [0])
-    }
-}
-
-impl Drop for DelayLock {
-    fn drop(&mut self) {
-        drop(self.0.stdin.take());
-        let _ = self.0.wait();
+    pub(crate) async fn lock(&self) -> io::Result<DelayLock> {
+        self.login.inhibit("shutdown", "skep-agent", "Pods need time to end", "delay").await.map_err(failure)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::{accept, message};
+    use super::super::tests::accept;
     use super::*;
-    use std::os::unix::net::UnixListener;
+    use tokio::net::UnixListener;
+    use zbus::{Connection, Message, Variant};
 
-    /// A fake systemd-logind, which reads its configuration at a signal. It announces a shutdown and its cancellation, and ends.
-    fn serve(listener: &UnixListener, config: &Path) {
-        let mut delay = "5000000".to_owned();
-        loop {
-            let (mut client, mut serial) = (accept(listener), 0);
-            while let Ok(call) = client.receive() {
-                serial += 1;
-                let reply = |signature: &str, texts: &[&str]| message(2, &[], Some(serial), signature, texts);
-                let announce = |begins: &str| message(4, &[(3, "s", ANNOUNCEMENT)], None, "b", &[begins]);
-                let (bytes, ends) = match call.texts.last().map(String::as_str) {
-                    None => (reply("s", &[":1.7"]), false),
-                    Some("InhibitDelayMaxUSec") => (reply("v", &[delay.as_str()]), false),
-                    Some("all") => {
-                        let files = std::fs::read_dir(config.parent().unwrap()).unwrap();
-                        let last = files.map(|file| file.unwrap().path()).max().unwrap();
-                        let text = std::fs::read_to_string(last).unwrap();
-                        let (_, seconds) = text.trim().rsplit_once('=').unwrap();
-                        delay = format!("{seconds}000000");
-                        (reply("", &[]), false)
-                    }
-                    Some(_) => ([reply("", &[]), announce("1"), announce("0")].concat(), true),
-                };
-                client.stream.get_mut().write_all(&bytes).unwrap();
-                if ends {
-                    return;
+    /// The name of logind on the bus.
+    const OWNER: &str = ":1.2";
+
+    /// A fake bus with systemd-logind, which reads its configuration at a signal. After it has given out a lock, another program announces a
+    /// shutdown. Then logind announces one and its cancellation, and the bus ends.
+    async fn serve(listener: UnixListener, config: PathBuf) {
+        let (mut calls, mut delay) = (accept(&listener).await, 5_000_000_u64);
+        let bus = Connection::from(&calls);
+        while let Some(Ok(call)) = calls.next().await {
+            let call = call.header();
+            let sent = match call.member().unwrap().as_str() {
+                "Hello" => bus.reply(&call, &":1.7").await,
+                "GetNameOwner" => bus.reply(&call, &OWNER).await,
+                "Get" => bus.reply(&call, &Variant::from(delay)).await,
+                "KillUnit" => {
+                    let files = std::fs::read_dir(config.parent().unwrap()).unwrap();
+                    let last = files.map(|file| file.unwrap().path()).max().unwrap();
+                    let text = std::fs::read_to_string(last).unwrap();
+                    delay = 1_000_000 * text.trim().rsplit_once('=').unwrap().1.parse::<u64>().unwrap();
+                    bus.reply(&call, &()).await
                 }
-            }
+                "Inhibit" => {
+                    bus.reply(&call, &zbus::Fd::from(&listener)).await.unwrap();
+                    break;
+                }
+                _ => bus.reply(&call, &()).await,
+            };
+            sent.unwrap();
         }
+        for (sender, begins) in [(":1.9", true), (OWNER, true), (OWNER, false)] {
+            let signal = Message::signal(
+                "/org/freedesktop/login1",
+                "org.freedesktop.login1.Manager",
+                "PrepareForShutdown",
+            );
+            bus.send(&signal.sender(sender).build(&begins).unwrap()).await.unwrap();
+        }
+        bus.flush().await.unwrap();
+        bus.close().await.unwrap();
     }
 
-    #[test]
-    fn shutdowns_wait_long_enough_and_are_announced() {
+    #[tokio::test]
+    async fn shutdowns_wait_long_enough_and_are_announced() {
         let dir = tempfile::tempdir().unwrap();
-        let logind = Logind { bus: dir.path().join("bus"), config: dir.path().join(&CONFIG[1..]) };
+        let (bus, config) = (dir.path().join("bus"), dir.path().join(&CONFIG[1..]));
         let other = |name: &str, seconds: u32| {
-            let file = logind.config.with_file_name(name);
+            let file = config.with_file_name(name);
             std::fs::create_dir_all(file.parent().unwrap()).unwrap();
             std::fs::write(file, format!("[Login]\nInhibitDelayMaxSec={seconds}\n")).unwrap();
         };
         other("unattended-upgrades-logind-maxdelay.conf", 30);
-        let (listener, config) = (UnixListener::bind(&logind.bus).unwrap(), logind.config.clone());
-        let server = std::thread::spawn(move || serve(&listener, &config));
-        logind.allow_delay(5).unwrap();
-        assert!(!logind.config.exists(), "logind waits as long by default");
-        logind.allow_delay(60).unwrap();
-        assert_eq!(logind.longest_delay().unwrap(), Duration::from_secs(60));
+        let server = tokio::spawn(serve(UnixListener::bind(&bus).unwrap(), config.clone()));
+        let logind = Logind::at(&bus, config.clone()).await.unwrap();
+        logind.allow_delay(5).await.unwrap();
+        assert!(!config.exists(), "logind waits as long by default");
+        logind.allow_delay(60).await.unwrap();
+        assert_eq!(logind.longest_delay().await.unwrap(), Duration::from_secs(60));
         other("zzz.conf", 70);
-        logind.allow_delay(90).unwrap();
-        assert_eq!(logind.longest_delay().unwrap(), Duration::from_secs(70));
-        let mut announcements = logind.announcements().unwrap();
-        let mut next = || announcements.blocking_recv();
-        assert_eq!([next(), next(), next()], [Some(true), Some(false), None]);
-        server.join().unwrap();
+        logind.allow_delay(90).await.unwrap();
+        assert_eq!(logind.longest_delay().await.unwrap(), Duration::from_secs(70));
+        let announcements = logind.announcements().await.unwrap();
+        logind.lock().await.unwrap();
+        assert_eq!(announcements.collect::<Vec<_>>().await, [true, false]);
+        server.await.unwrap();
     }
 }

@@ -2,45 +2,50 @@
 //!
 //! Each operation uses its own connection and waits until systemd has completed the job. May block for seconds.
 
-pub mod logind;
-mod message;
+pub(crate) mod logind;
 #[cfg(test)]
 mod tests;
 
-use message::{HEAD, Message, Method, Value, Writer, call, length};
+use futures::StreamExt as _;
 use skep_pods_lifecycle::pod::resources::{CgroupSettings, PERIOD_US, weight};
-use std::io::{self, BufRead, BufReader, Read, Write};
+use std::io;
+use std::num::NonZeroUsize;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use zbus::connection::Builder;
+use zbus::{Connection, MatchRule, MessageStream, OwnedObjectPath, Variant};
 
 /// A property of a unit.
-type Property = (&'static str, Value);
+type Property = (&'static str, Variant<'static>);
 
-const fn manager(name: &'static str, signature: &'static str) -> Method {
-    Method {
-        service: "org.freedesktop.systemd1",
-        path: "/org/freedesktop/systemd1",
-        interface: "org.freedesktop.systemd1.Manager",
-        name,
-        signature,
-    }
+/// The socket of the message bus.
+const BUS: &str = "/run/dbus/system_bus_socket";
+const MANAGER: &str = "org.freedesktop.systemd1.Manager";
+
+#[zbus::proxy(
+    interface = "org.freedesktop.systemd1.Manager",
+    default_service = "org.freedesktop.systemd1",
+    default_path = "/org/freedesktop/systemd1"
+)]
+trait Manager {
+    fn start_transient_unit(
+        &self,
+        name: &str,
+        mode: &str,
+        properties: &[Property],
+        auxiliary_units: &[(&str, &[Property])],
+    ) -> zbus::Result<OwnedObjectPath>;
+    fn set_unit_properties(&self, name: &str, until_boot: bool, properties: &[Property]) -> zbus::Result<()>;
+    fn stop_unit(&self, name: &str, mode: &str) -> zbus::Result<OwnedObjectPath>;
+    fn kill_unit(&self, name: &str, whom: &str, signal: i32) -> zbus::Result<()>;
+    fn subscribe(&self) -> zbus::Result<()>;
 }
-
-const fn bus(name: &'static str, signature: &'static str) -> Method {
-    Method {
-        service: "org.freedesktop.DBus",
-        path: "/org/freedesktop/DBus",
-        interface: "org.freedesktop.DBus",
-        name,
-        signature,
-    }
-}
-
-const JOBS: &str = "type='signal',interface='org.freedesktop.systemd1.Manager',member='JobRemoved'";
 
 /// Timeout for replies and jobs.
 const TIMEOUT: Duration = Duration::from_secs(30);
+/// Number of other jobs that may end before the reply to a call. More would block the connection.
+const WAITING_SIGNALS: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 
 /// Client of systemd's manager.
 #[derive(Debug, Clone)]
@@ -55,88 +60,134 @@ impl Systemd {
     /// The manager of this machine, if systemd is running.
     pub fn find() -> Option<Self> {
         let runs = Path::new("/run/systemd/system").is_dir();
-        runs.then(|| Self {
-            private_socket: "/run/systemd/private".into(),
-            bus: "/run/dbus/system_bus_socket".into(),
+        runs.then(|| Self { private_socket: "/run/systemd/private".into(), bus: BUS.into() })
+    }
+
+    async fn connect(&self) -> io::Result<Connection> {
+        let first = match open(&self.private_socket, Builder::p2p).await {
+            Ok(connection) => return Ok(connection),
+            Err(error) => error,
+        };
+        open(&self.bus, |builder| builder).await.map_err(|second| {
+            let (private, bus) = (self.private_socket.display(), self.bus.display());
+            io::Error::other(format!("cannot connect to systemd at {private} ({first}) or {bus} ({second})"))
         })
     }
 
-    fn connect(&self) -> io::Result<Connection> {
-        match Connection::open(&self.private_socket) {
-            Ok(connection) => Ok(connection),
-            Err(first) => Connection::on_bus(&self.bus).map_err(|second| {
-                let text = format!(
-                    "cannot connect to systemd at {} ({first}) or {} ({second})",
-                    self.private_socket.display(),
-                    self.bus.display()
-                );
-                io::Error::new(first.kind(), text)
-            }),
-        }
+    /// Carries out an operation within the time limit. It has a thread of its own, since the caller's may belong to a runtime.
+    fn run(
+        &self,
+        operation: impl AsyncFnOnce(&ManagerProxy<'_>) -> zbus::Result<()> + Send,
+    ) -> io::Result<()> {
+        let work = || {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+            runtime.block_on(async {
+                let connected = async {
+                    let manager = ManagerProxy::new(&self.connect().await?).await.map_err(failure)?;
+                    operation(&manager).await.map_err(failure)
+                };
+                tokio::time::timeout(TIMEOUT, connected).await?
+            })
+        };
+        std::thread::scope(|threads| {
+            let thread = std::thread::Builder::new().spawn_scoped(threads, work)?;
+            thread.join().map_err(|_| io::Error::other("the call of systemd has failed"))?
+        })
     }
 
     /// Starts a slice with limits, or updates an existing one.
     pub(crate) fn start(&self, slice: &str, k: &CgroupSettings, v2: bool) -> io::Result<()> {
         let mut all = vec![
-            ("Description", Value::Text("Kubernetes pods".into())),
-            ("DefaultDependencies", Value::Flag(false)),
-            ("MemoryAccounting", Value::Flag(true)),
-            ("CPUAccounting", Value::Flag(true)),
-            (if v2 { "IOAccounting" } else { "BlockIOAccounting" }, Value::Flag(true)),
-            ("TasksAccounting", Value::Flag(true)),
+            ("Description", "Kubernetes pods".into()),
+            ("DefaultDependencies", false.into()),
+            ("MemoryAccounting", true.into()),
+            ("CPUAccounting", true.into()),
+            (if v2 { "IOAccounting" } else { "BlockIOAccounting" }, true.into()),
+            ("TasksAccounting", true.into()),
         ];
         if let Some((parent, _)) = slice.rsplit_once('-') {
-            all.push(("Wants", Value::Texts(vec![format!("{parent}.slice")])));
+            all.push(("Wants", vec![format!("{parent}.slice")].into()));
         }
         all.extend(limits(k, v2));
-        let mut body = Writer::default();
-        body.text(slice);
-        body.text("replace");
-        body.properties(&all);
-        body.no_units();
-        let mut connection = self.connect()?;
-        match connection.job(&manager("StartTransientUnit", "ssa(sv)a(sa(sv))"), body) {
-            Err(e) if e.is("UnitExists") => self.change(slice, k, v2),
-            other => Ok(other?),
-        }
+        self.run(async |manager| {
+            match job(manager, manager.start_transient_unit(slice, "replace", &all, &[])).await {
+                Err(error) if is(&error, "UnitExists") => set(manager, slice, &limits(k, v2)).await,
+                result => result,
+            }
+        })
     }
 
     /// Changes the limits of a slice until the next boot.
     pub(crate) fn change(&self, slice: &str, k: &CgroupSettings, v2: bool) -> io::Result<()> {
-        self.set(slice, &limits(k, v2))
+        self.run(async |manager| set(manager, slice, &limits(k, v2)).await)
     }
 
     /// Limits the processes and threads in a slice until the next boot.
     pub(crate) fn limit_tasks(&self, slice: &str, max: i64) -> io::Result<()> {
-        self.set(slice, &[("TasksMax", number(max))])
-    }
-
-    fn set(&self, slice: &str, properties: &[Property]) -> io::Result<()> {
-        if properties.is_empty() {
-            return Ok(());
-        }
-        let mut body = Writer::default();
-        body.text(slice);
-        body.flag(true);
-        body.properties(properties);
-        self.connect()?.ask(&manager("SetUnitProperties", "sba(sv)"), body)?;
-        Ok(())
+        self.run(async |manager| set(manager, slice, &[("TasksMax", number(max))]).await)
     }
 
     /// Stops a slice and kills its processes. Succeeds if it does not exist.
     pub(crate) fn stop(&self, slice: &str) -> io::Result<()> {
-        let mut body = Writer::default();
-        body.text(slice);
-        body.text("replace");
-        match self.connect()?.job(&manager("StopUnit", "ss"), body) {
-            Err(e) if e.is("NoSuchUnit") => Ok(()),
-            other => Ok(other?),
-        }
+        self.run(async |manager| match job(manager, manager.stop_unit(slice, "replace")).await {
+            Err(error) if is(&error, "NoSuchUnit") => Ok(()),
+            result => result,
+        })
     }
 }
 
-fn number(n: i64) -> Value {
-    Value::Number(u64::try_from(n).unwrap_or(0))
+async fn open(socket: &Path, adjust: fn(Builder<'static>) -> Builder<'static>) -> zbus::Result<Connection> {
+    adjust(Builder::unix_stream(UnixStream::connect(socket)?)).method_timeout(TIMEOUT).build().await
+}
+
+async fn set(manager: &ManagerProxy<'_>, slice: &str, properties: &[Property]) -> zbus::Result<()> {
+    if properties.is_empty() { Ok(()) } else { manager.set_unit_properties(slice, true, properties).await }
+}
+
+/// Calls a method that starts a job, and waits for the job's end.
+async fn job(
+    manager: &ManagerProxy<'_>,
+    call: impl Future<Output = zbus::Result<OwnedObjectPath>>,
+) -> zbus::Result<()> {
+    let connection = manager.inner().connection();
+    let rule = MatchRule::builder().interface(MANAGER).member("JobRemoved").build()?;
+    let mut signals = MessageStream::for_match_rule(rule, connection, Some(WAITING_SIGNALS)).await?;
+    // The private socket sends signals unasked.
+    if connection.is_bus() {
+        manager.subscribe().await?;
+    }
+    let own = call.await?;
+    while let Some(signal) = signals.next().await {
+        let (_, job, unit, result): (u32, OwnedObjectPath, String, String) = signal?.body().deserialize()?;
+        match &*result {
+            _ if job != own => {}
+            "done" => return Ok(()),
+            _ => {
+                return Err(zbus::Error::Failure(format!(
+                    "systemd's job for {unit} ended with result {result:?}"
+                )));
+            }
+        }
+    }
+    Err(zbus::Error::Failure("systemd has closed the connection".to_owned()))
+}
+
+/// Whether systemd has refused with the error of this name.
+fn is(error: &zbus::Error, name: &str) -> bool {
+    matches!(error, zbus::Error::MethodError(found, ..) if found.rsplit('.').next() == Some(name))
+}
+
+fn failure(error: zbus::Error) -> io::Error {
+    match error {
+        zbus::Error::MethodError(name, text, _) => {
+            io::Error::other(format!("systemd refused the request: {} ({name})", text.unwrap_or_default()))
+        }
+        error => io::Error::other(error),
+    }
+}
+
+fn number(n: i64) -> Variant<'static> {
+    u64::try_from(n).unwrap_or(0).into()
 }
 
 /// Limits as unit properties. systemd has a resolution of a hundredth of a CPU: quotas are rounded up, so that
@@ -162,137 +213,4 @@ fn limits(k: &CgroupSettings, v2: bool) -> Vec<Property> {
         out.push((if v2 { "MemoryMax" } else { "MemoryLimit" }, number(k.memory)));
     }
     out
-}
-
-/// Error of an operation: from systemd, or of the connection.
-#[derive(Debug)]
-enum Failure {
-    Refused { name: String, text: String },
-    Lost(io::Error),
-}
-
-impl Failure {
-    fn is(&self, error: &str) -> bool {
-        matches!(self, Self::Refused { name, .. } if name.rsplit('.').next() == Some(error))
-    }
-}
-
-impl From<io::Error> for Failure {
-    fn from(e: io::Error) -> Self {
-        Self::Lost(e)
-    }
-}
-
-impl From<Failure> for io::Error {
-    fn from(f: Failure) -> Self {
-        match f {
-            Failure::Refused { name, text } => {
-                Self::other(format!("systemd refused the request: {text} ({name})"))
-            }
-            Failure::Lost(e) => e,
-        }
-    }
-}
-
-fn invalid_response() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, "invalid response from systemd")
-}
-
-/// A connection to the manager.
-struct Connection {
-    stream: BufReader<UnixStream>,
-    serial: u32,
-}
-
-impl Connection {
-    /// Connects and authenticates.
-    fn open(path: &Path) -> io::Result<Self> {
-        let stream = UnixStream::connect(path)?;
-        stream.set_read_timeout(Some(TIMEOUT))?;
-        stream.set_write_timeout(Some(TIMEOUT))?;
-        let mut stream = BufReader::new(stream);
-        // The uid as decimal text in hexadecimal encoding.
-        let user: String = nix::unistd::getuid().to_string().bytes().map(|b| format!("{b:02x}")).collect();
-        stream.get_mut().write_all(format!("\0AUTH EXTERNAL {user}\r\n").as_bytes())?;
-        let mut answer = String::new();
-        (&mut stream).take(1024).read_line(&mut answer)?;
-        if !answer.starts_with("OK") {
-            return Err(io::Error::new(
-                io::ErrorKind::PermissionDenied,
-                format!("authentication failed: {:?}", answer.trim()),
-            ));
-        }
-        stream.get_mut().write_all(b"BEGIN\r\n")?;
-        Ok(Self { stream, serial: 0 })
-    }
-
-    /// Connects to the message bus and subscribes to job signals, which the private socket sends automatically.
-    fn on_bus(path: &Path) -> io::Result<Self> {
-        let mut connection = Self::open(path)?;
-        connection.ask(&bus("Hello", ""), Writer::default())?;
-        let mut rule = Writer::default();
-        rule.text(JOBS);
-        connection.ask(&bus("AddMatch", "s"), rule)?;
-        connection.ask(&manager("Subscribe", ""), Writer::default())?;
-        Ok(connection)
-    }
-
-    fn send(&mut self, method: &Method, body: Writer) -> io::Result<u32> {
-        self.serial += 1;
-        self.stream.get_mut().write_all(&call(method, self.serial, body))?;
-        Ok(self.serial)
-    }
-
-    fn receive(&mut self) -> io::Result<Message> {
-        let mut head = [0; HEAD];
-        self.stream.read_exact(&mut head)?;
-        let mut all = vec![0; length(&head).ok_or_else(invalid_response)?];
-        all[..HEAD].copy_from_slice(&head);
-        self.stream.read_exact(&mut all[HEAD..])?;
-        Message::read(&all).ok_or_else(invalid_response)
-    }
-
-    /// Calls a method; returns its reply, and the jobs that ended before it.
-    fn ask(&mut self, method: &Method, body: Writer) -> Result<(Message, Vec<Message>), Failure> {
-        let serial = self.send(method, body)?;
-        let mut ended = Vec::new();
-        loop {
-            let message = self.receive()?;
-            if message.reply_to == Some(serial) {
-                return match message.error {
-                    Some(name) => Err(Failure::Refused {
-                        name,
-                        text: message.texts.into_iter().next().unwrap_or_default(),
-                    }),
-                    None => Ok((message, ended)),
-                };
-            }
-            if message.signal.as_deref() == Some("JobRemoved") {
-                ended.push(message);
-            }
-        }
-    }
-
-    /// Calls a method that starts a job, and waits for its end.
-    fn job(&mut self, method: &Method, body: Writer) -> Result<(), Failure> {
-        let (answer, mut ended) = self.ask(method, body)?;
-        let job = answer.texts.into_iter().next().ok_or_else(invalid_response)?;
-        loop {
-            // Path, unit and result of the job.
-            let own = ended.iter().find(|m| m.texts.first() == Some(&job));
-            match own.map(|m| m.texts.get(2).map(String::as_str)) {
-                Some(Some("done")) => return Ok(()),
-                Some(result) => {
-                    let text = format!(
-                        "systemd job {} ended with result {:?}",
-                        method.name,
-                        result.unwrap_or_default()
-                    );
-                    return Err(io::Error::other(text).into());
-                }
-                None => {}
-            }
-            ended = vec![self.receive()?];
-        }
-    }
 }

@@ -1,113 +1,67 @@
 //! Tests with a fake manager.
 
 use super::*;
-use std::os::unix::net::UnixListener;
 use std::thread::JoinHandle;
+use tokio::net::UnixListener;
+use zbus::{Guid, ObjectPath, Structure};
 
 /// Reply to a call: an error's name and text, or a job's result.
 type Answer = Result<&'static str, (&'static str, &'static str)>;
 
-/// A message from the manager; `reply_to` is the serial number of the call. Flags and variants, which have a number, are decimal texts.
-pub(super) fn message(
-    kind: u8,
-    fields: &[(u8, &str, &str)],
-    reply_to: Option<u32>,
-    signature: &str,
-    texts: &[&str],
-) -> Vec<u8> {
-    let pad = |out: &mut Vec<u8>, to: usize| out.resize(out.len().next_multiple_of(to), 0);
-    let text = |out: &mut Vec<u8>, s: &str| {
-        out.resize(out.len().next_multiple_of(4), 0);
-        out.extend(u32::try_from(s.len()).unwrap().to_le_bytes());
-        out.extend(s.as_bytes());
-        out.push(0);
-    };
-    let mut body = Vec::new();
-    let mut rest = texts.iter();
-    for kind in signature.chars() {
-        match kind {
-            'u' => {
-                pad(&mut body, 4);
-                body.extend(9u32.to_le_bytes());
-            }
-            'b' => {
-                pad(&mut body, 4);
-                body.extend(rest.next().unwrap().parse::<u32>().unwrap().to_le_bytes());
-            }
-            'v' => {
-                body.extend([1, b't', 0]);
-                pad(&mut body, 8);
-                body.extend(rest.next().unwrap().parse::<u64>().unwrap().to_le_bytes());
-            }
-            _ => text(&mut body, rest.next().unwrap()),
-        }
-    }
-    let mut head = Vec::new();
-    for (code, kind, value) in fields {
-        pad(&mut head, 8);
-        head.extend([*code, 1, kind.as_bytes()[0], 0]);
-        text(&mut head, value);
-    }
-    if let Some(serial) = reply_to {
-        pad(&mut head, 8);
-        head.extend([5, 1, b'u', 0]);
-        head.extend(serial.to_le_bytes());
-    }
-    pad(&mut head, 8);
-    head.extend([8, 1, b'g', 0, u8::try_from(signature.len()).unwrap()]);
-    head.extend(signature.as_bytes());
-    head.push(0);
-    let mut out = vec![b'l', kind, 0, 1];
-    out.extend(u32::try_from(body.len()).unwrap().to_le_bytes());
-    out.extend(1u32.to_le_bytes());
-    out.extend(u32::try_from(head.len()).unwrap().to_le_bytes());
-    out.extend(head);
-    pad(&mut out, 8);
-    out.extend(body);
-    out
+/// Accepts a client and authenticates it; returns its calls.
+pub(super) async fn accept(listener: &UnixListener) -> MessageStream {
+    let stream = listener.accept().await.unwrap().0.into_std().unwrap();
+    Builder::unix_stream(stream).server(Guid::generate()).p2p().build_message_stream().await.unwrap()
 }
 
-/// Accepts a client and authenticates it.
-pub(super) fn accept(listener: &UnixListener) -> Connection {
-    let mut stream = BufReader::new(listener.accept().unwrap().0);
-    let mut line = Vec::new();
-    stream.read_until(b'\n', &mut line).unwrap();
-    assert!(line.starts_with(b"\0AUTH EXTERNAL 3"), "{line:?}");
-    stream.get_mut().write_all(b"OK 1234\r\n").unwrap();
-    line.clear();
-    stream.read_until(b'\n', &mut line).unwrap();
-    assert_eq!(line, b"BEGIN\r\n");
-    Connection { stream, serial: 0 }
-}
-
-/// Accepts one connection per call and replies to it; returns the strings of all calls.
-fn fake_manager(listener: UnixListener, answers: Vec<Answer>) -> JoinHandle<Vec<Vec<String>>> {
-    std::thread::spawn(move || {
-        let mut calls = Vec::new();
-        for answer in answers {
-            let mut client = accept(&listener);
-            calls.push(client.receive().unwrap().texts);
-            let removed = |texts: &[&str]| message(4, &[(3, "s", "JobRemoved")], None, "uoss", texts);
-            let bytes = match answer {
-                // A signal about another job comes first.
-                Ok(result) => [
-                    removed(&["/job/8", "other.slice", "failed"]),
-                    message(2, &[], Some(1), "o", &["/job/9"]),
-                    removed(&["/job/9", "a.slice", result]),
-                ]
-                .concat(),
-                Err((name, text)) => message(3, &[(4, "s", name)], Some(1), "s", &[text]),
-            };
-            client.stream.get_mut().write_all(&bytes).unwrap();
+/// Replies to one call after the other; returns the strings of all calls.
+#[tokio::main(flavor = "current_thread")]
+async fn fake_manager(listener: std::os::unix::net::UnixListener, answers: Vec<Answer>) -> Vec<Vec<String>> {
+    listener.set_nonblocking(true).unwrap();
+    let (listener, mut all) = (UnixListener::from_std(listener).unwrap(), Vec::new());
+    let mut calls = accept(&listener).await;
+    for answer in answers {
+        let call = loop {
+            match calls.next().await {
+                Some(Ok(call)) => break call,
+                _ => calls = accept(&listener).await,
+            }
+        };
+        let (client, header, body) = (Connection::from(&calls), call.header(), call.body());
+        let arguments: Structure<'_> = body.deserialize().unwrap();
+        all.push(arguments.fields().iter().filter_map(|field| field.downcast_ref::<String>().ok()).collect());
+        let path = |job| ObjectPath::try_from(job).unwrap();
+        let removed = async |job, unit, result| {
+            let body = (9_u32, path(job), unit, result);
+            client
+                .emit_signal(None::<&str>, "/org/freedesktop/systemd1", MANAGER, "JobRemoved", &body)
+                .await
+                .unwrap();
+        };
+        match answer {
+            Ok(_) if header.member().unwrap() == "SetUnitProperties" => {
+                client.reply(&header, &()).await.unwrap()
+            }
+            Ok(result) => {
+                // Signals about other jobs come first.
+                for _ in 0..100 {
+                    removed("/job/8", "other.slice", "failed").await;
+                }
+                client.reply(&header, &path("/job/9")).await.unwrap();
+                removed("/job/9", "a.slice", result).await;
+            }
+            Err((name, text)) => client.reply_error(&header, name, &text).await.unwrap(),
         }
-        calls
-    })
+        client.flush().await.unwrap();
+    }
+    all
 }
 
 fn with(answers: Vec<Answer>) -> (tempfile::TempDir, Systemd, JoinHandle<Vec<Vec<String>>>) {
     let dir = tempfile::tempdir().unwrap();
     let private_socket = dir.path().join("private");
-    let thread = fake_manager(UnixListener::bind(&private_socket).unwrap(), answers);
+    let listener = std::os::unix::net::UnixListener::bind(&private_socket).unwrap();
+    let thread = std::thread::spawn(move || fake_manager(listener, answers));
     let systemd = Systemd { private_socket, bus: dir.path().join("none") };
     (dir, systemd, thread)
 }
@@ -167,7 +121,7 @@ fn error_names_both_sockets() {
 #[test]
 fn cpu_quota_is_rounded_up() {
     let k = CgroupSettings { shares: 1024, quota: 25_050, period: 100_000, memory: 64 << 20 };
-    let number = |n| Value::Number(n);
+    let number = Variant::U64;
     assert_eq!(
         limits(&k, true),
         [("CPUWeight", number(39)), ("CPUQuotaPerSecUSec", number(260_000)), ("MemoryMax", number(64 << 20))]
