@@ -11,6 +11,7 @@ use hyper::header::HeaderValue;
 use serde_json::Value;
 use skep_dataplane::Status;
 use skep_macros::dyn_async;
+use skep_metrics::Exposition;
 use skep_network::Network;
 use skep_pods::server::AgentEndpoints;
 use skep_pods::server::traffic::InterfaceTraffic;
@@ -74,7 +75,8 @@ impl NodeReporter {
     pub(crate) fn export(&self, agent: &Agent) {
         let Self { node, traffic, status, .. } = self.clone();
         let reporter = self.clone();
-        let sources = otlp::Sources { node, metrics: Arc::new(move || reporter.metrics()), traffic, status };
+        let sources =
+            otlp::Sources { node, metrics: Arc::new(move || reporter.exposition()), traffic, status };
         otlp::spawn(&agent.flags.otlp, agent.informers.services.clone(), &sources);
     }
 
@@ -156,19 +158,22 @@ fn interface_traffic(pod: &PodRow) -> InterfaceTraffic {
     }
 }
 
+impl NodeReporter {
+    fn exposition(&self) -> Exposition {
+        let pods = self.dataplane.0.counters().map(|c| pods::prometheus(&c)).unwrap_or_default();
+        let report = self.report(self.dataplane.0.recent_status());
+        let (proxy, policy_syncs) = (self.status.proxy_metrics(), self.status.policy_syncs());
+        pods.and(node_metrics(&report, &proxy, &policy_syncs))
+            .and(self.certificates.as_ref().map(|certificates| certificates.metrics()).unwrap_or_default())
+            .and(self.traffic.metrics())
+            .and(self.requests.metrics())
+    }
+}
+
 #[dyn_async]
 impl AgentEndpoints for NodeReporter {
     fn metrics(&self) -> String {
-        let mut out = self.dataplane.0.counters().map(|c| pods::prometheus(&c)).unwrap_or_default();
-        let report = self.report(self.dataplane.0.recent_status());
-        let (proxy, policy_syncs) = (self.status.proxy_metrics(), self.status.policy_syncs());
-        out.push_str(&node_metrics(&report, &proxy, &policy_syncs));
-        if let Some(certificates) = &self.certificates {
-            out.push_str(&certificates.metrics());
-        }
-        out.push_str(&self.traffic.metrics());
-        out.push_str(&self.requests.metrics());
-        out
+        self.exposition().into_text()
     }
 
     fn status(&self) -> Value {

@@ -41,7 +41,7 @@ impl Unobserved {
 #[dyn_async]
 impl AgentEndpoints for Unobserved {
     fn metrics(&self) -> String {
-        self.certificates.metrics()
+        self.certificates.metrics().into_text()
     }
 
     fn status(&self) -> Value {

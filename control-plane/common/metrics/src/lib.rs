@@ -1,4 +1,4 @@
-//! Writer for the Prometheus text format, version 0.0.4, shared by all programs.
+//! Collects the metrics of a program when they are asked for. The crate `prometheus` has their model and their text format.
 
 mod process;
 mod series;
@@ -6,7 +6,9 @@ mod series;
 pub use process::{ProcessUsage, process};
 pub use series::{Durations, Numbers, SECONDS};
 
-use std::fmt::{Display, Write};
+pub use prometheus::proto;
+
+use proto::{Bucket, Counter, Gauge, LabelPair, Metric, MetricFamily, MetricType, Summary};
 
 /// The media type of the format.
 pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -51,47 +53,83 @@ impl Histogram {
     }
 }
 
-/// Metrics in the text format.
+/// Metrics with their present values.
 #[derive(Debug, Default)]
-pub struct Exposition(String);
+pub struct Exposition(Vec<MetricFamily>);
 
 impl Exposition {
-    /// Starts a metric family; all of its samples must be added before the next one starts.
-    pub fn family<'a>(&'a mut self, name: &'a str, kind: Kind, help: &str) -> Family<'a> {
-        let kind = match kind {
-            Kind::Counter => "counter",
-            Kind::Gauge => "gauge",
-            Kind::Histogram => "histogram",
-            Kind::Summary => "summary",
-        };
-        let help = help.replace('\\', "\\\\").replace('\n', "\\n");
-        let _ = writeln!(self.0, "# HELP {name} {help}\n# TYPE {name} {kind}");
-        Family { name, text: &mut self.0 }
+    /// Starts a metric family. One without samples is left out.
+    pub fn family(&mut self, name: &str, kind: Kind, help: &str) -> Family<'_> {
+        let family = self.0.push_mut(MetricFamily::default());
+        family.set_name(name.to_owned());
+        family.set_help(help.to_owned());
+        family.set_field_type(match kind {
+            Kind::Counter => MetricType::COUNTER,
+            Kind::Gauge => MetricType::GAUGE,
+            Kind::Histogram => MetricType::HISTOGRAM,
+            Kind::Summary => MetricType::SUMMARY,
+        });
+        Family(family)
     }
 
-    /// The text.
-    pub fn into_text(self) -> String {
+    /// These metrics, followed by others.
+    #[must_use]
+    pub fn and(mut self, others: Exposition) -> Self {
+        self.0.extend(others.0);
+        self
+    }
+
+    /// The families that have samples.
+    pub fn into_families(mut self) -> Vec<MetricFamily> {
+        self.0.retain(|family| !family.get_metric().is_empty());
         self.0
+    }
+
+    /// The text format.
+    pub fn into_text(self) -> String {
+        // It fails only for a family without a name or without samples.
+        prometheus::TextEncoder.encode_to_string(&self.into_families()).unwrap_or_default()
+    }
+}
+
+/// The value of a sample.
+pub trait Number: Copy {
+    /// The value as Prometheus stores it.
+    fn to_f64(self) -> f64;
+}
+
+macro_rules! numbers {
+    ($($type:ty),*) => {$(
+        impl Number for $type {
+            fn to_f64(self) -> f64 {
+                self as f64
+            }
+        }
+    )*};
+}
+
+numbers!(u8, u32, u64, usize, i32, i64, f64);
+
+impl<T: Number> Number for &T {
+    fn to_f64(self) -> f64 {
+        (*self).to_f64()
     }
 }
 
 /// A metric family.
 #[derive(Debug)]
-pub struct Family<'a> {
-    name: &'a str,
-    text: &'a mut String,
-}
+pub struct Family<'a>(&'a mut MetricFamily);
 
 impl Family<'_> {
-    /// Adds a sample. Label values are escaped.
-    pub fn sample(&mut self, labels: &[(&str, &str)], value: impl Display) -> &mut Self {
-        self.write("", labels, None, value);
+    /// Adds a sample of a counter or gauge.
+    pub fn sample(&mut self, labels: &[(&str, &str)], value: impl Number) -> &mut Self {
+        self.number(labels, value.to_f64());
         self
     }
 
     /// Adds a sample with the time of its measurement, in milliseconds since the epoch.
-    pub fn sample_at(&mut self, labels: &[(&str, &str)], value: impl Display, at: i64) -> &mut Self {
-        self.write("", labels, None, format_args!("{value} {at}"));
+    pub fn sample_at(&mut self, labels: &[(&str, &str)], value: impl Number, at: i64) -> &mut Self {
+        self.number(labels, value.to_f64()).set_timestamp_ms(at);
         self
     }
 
@@ -102,19 +140,26 @@ impl Family<'_> {
         buckets: impl IntoIterator<Item = (f64, u64)>,
         (sum, count): (f64, u64),
     ) -> &mut Self {
-        for (bound, count) in buckets {
-            self.write("_bucket", labels, Some(&bound.to_string()), count);
-        }
-        self.write("_bucket", labels, Some("+Inf"), count);
-        self.write("_sum", labels, None, sum);
-        self.write("_count", labels, None, count);
+        let bucket = |(bound, count)| {
+            let mut bucket = Bucket::default();
+            bucket.set_upper_bound(bound);
+            bucket.set_cumulative_count(count);
+            bucket
+        };
+        let mut histogram = proto::Histogram::default();
+        histogram.set_bucket(buckets.into_iter().map(bucket).collect());
+        histogram.set_sample_sum(sum);
+        histogram.set_sample_count(count);
+        self.series(labels).set_histogram(histogram);
         self
     }
 
     /// Adds a summary without quantiles.
     pub fn summary(&mut self, labels: &[(&str, &str)], (sum, count): (f64, u64)) -> &mut Self {
-        self.write("_sum", labels, None, sum);
-        self.write("_count", labels, None, count);
+        let mut summary = Summary::default();
+        summary.set_sample_sum(sum);
+        summary.set_sample_count(count);
+        self.series(labels).set_summary(summary);
         self
     }
 
@@ -124,17 +169,24 @@ impl Family<'_> {
         self.histogram(labels, buckets, (observed.sum, observed.count))
     }
 
-    fn write(&mut self, suffix: &str, labels: &[(&str, &str)], bound: Option<&str>, value: impl Display) {
-        self.text.push_str(self.name);
-        self.text.push_str(suffix);
-        let mut separator = '{';
-        for (label, text) in labels.iter().copied().chain(bound.map(|bound| ("le", bound))) {
-            let text = text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
-            let _ = write!(self.text, "{separator}{label}=\"{text}\"");
-            separator = ',';
-        }
-        let end = if separator == ',' { "}" } else { "" };
-        let _ = writeln!(self.text, "{end} {value}");
+    /// The family's kind decides which of the two values counts.
+    fn number(&mut self, labels: &[(&str, &str)], value: f64) -> &mut Metric {
+        let (mut counter, mut gauge, series) = (Counter::default(), Gauge::default(), self.series(labels));
+        counter.set_value(value);
+        gauge.set_value(value);
+        series.set_counter(counter);
+        series.set_gauge(gauge);
+        series
+    }
+
+    fn series(&mut self, labels: &[(&str, &str)]) -> &mut Metric {
+        let pair = |&(name, value): &(&str, &str)| {
+            let mut pair = LabelPair::default();
+            pair.set_name(name.to_owned());
+            pair.set_value(value.to_owned());
+            pair
+        };
+        self.0.mut_metric().push_mut(Metric::from_label(labels.iter().map(pair).collect()))
     }
 }
 
@@ -153,6 +205,7 @@ mod tests {
         metrics
             .family("reads_total", Kind::Counter, "Reads.")
             .sample(&[("path", "a\"b\\c\nd"), ("x", "")], 2);
+        metrics.family("unused", Kind::Gauge, "Nothing.");
         let buckets = [(0.5, 1), (2.0, 3)];
         metrics.family("seconds", Kind::Histogram, "Time.").histogram(&[("verb", "GET")], buckets, (7.25, 4));
         let mut observed = Histogram::new(&[1.0]);

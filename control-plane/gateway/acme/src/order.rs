@@ -194,7 +194,11 @@ mod tests {
             let problem = serde_json::json!({"type": format!("urn:ietf:params:acme:error:{kind}")});
             Error::Api(serde_json::from_value(problem).unwrap())
         };
-        let busy = Error::Other(Box::new(crate::https::Busy { pause: None, detail: String::new() }));
+        let busy = Error::Other(Box::new(crate::https::Busy {
+            pause: None,
+            is_rate_limit: true,
+            detail: String::new(),
+        }));
         let errors = [problem("alreadyReplaced"), problem("unauthorized"), problem("rateLimited"), busy];
         assert_eq!(errors.map(|error| may_be_about_replacement(&error)), [true, true, false, false]);
     }

@@ -21,8 +21,8 @@ use request::Requests;
 use skep_client::Informer;
 use skep_metrics::{Exposition, Kind as Metric};
 use skep_pods::server::tls::{Paths, Tls};
-use skep_views::View as _;
 use skep_pods_host::clock::Clocks;
+use skep_views::View as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -233,7 +233,7 @@ impl Certificates {
     }
 
     /// Metrics in the Prometheus text format, with the kubelet's names where it has the same metric.
-    pub(crate) fn metrics(&self) -> String {
+    pub(crate) fn metrics(&self) -> Exposition {
         const FAMILIES: [(&str, &str, &str); 3] = [
             (
                 "kubelet_certificate_manager_client_ttl_seconds",
@@ -256,14 +256,14 @@ impl Certificates {
         for (metrics, (ttl, errors, what)) in metrics.iter().zip(FAMILIES) {
             let left = metrics
                 .expires
-                .map_or("+Inf".into(), |expires| plan::remaining(expires, now).as_secs().to_string());
+                .map_or(f64::INFINITY, |expires| plan::remaining(expires, now).as_secs() as f64);
             let help =
                 format!("Seconds until the {what} expires, negative after that; +Inf where there is none.");
             out.family(ttl, Metric::Gauge, &help).sample(&[], left);
             out.family(errors, Metric::Counter, &format!("Failed renewals of the {what}."))
                 .sample(&[], metrics.errors);
         }
-        out.into_text()
+        out
     }
 }
 
@@ -366,7 +366,7 @@ mod tests {
         let it = node(dir.path(), "system:node:n1");
         let error = it.renew_if_due(Kind::Serving, names(), &Signer::new(true)).await.unwrap_err();
         it.report_failure(Kind::Serving, &error, PERIOD);
-        let metrics = it.metrics();
+        let metrics = it.metrics().into_text();
         assert!(metrics.contains("\nkubelet_server_expiration_renew_errors 1\n"), "{metrics}");
         assert!(metrics.contains("\nkubelet_certificate_manager_server_ttl_seconds +Inf\n"), "{metrics}");
         assert!(!dir.path().join("tls.key").exists());

@@ -1,7 +1,6 @@
 //! A node's report in the Prometheus text format: the dataplane with metrics of its own, and kube-proxy's metrics with
 //! their names (IPv4 and IPv6 are synchronized together, so there is no label `ip_family`).
 
-use std::fmt::Display;
 use std::time::Duration;
 
 use skep_metrics::{Exposition, Kind};
@@ -66,7 +65,7 @@ pub struct ProxyFigures {
 
 /// All metrics of a node. `policy_syncs` are the durations of updates of network policies.
 #[must_use]
-pub fn node_metrics(report: &NodeReport, proxy: &ProxyFigures, policy_syncs: &Histogram) -> String {
+pub fn node_metrics(report: &NodeReport, proxy: &ProxyFigures, policy_syncs: &Histogram) -> Exposition {
     let mut out = Exposition::default();
     type OfMap = fn(&crate::MapReport) -> u64;
     let maps: [(&str, &str, OfMap); 3] = [
@@ -107,32 +106,36 @@ pub fn node_metrics(report: &NodeReport, proxy: &ProxyFigures, policy_syncs: &Hi
     for program in &report.programs {
         family.sample(&[("program", &program.name), ("tag", &program.tag)], program.attached_to.len());
     }
-    let mut single = |name: &str, help: &str, value: Option<&dyn Display>| {
+    let mut single = |name: &str, help: &str, value: Option<f64>| {
         if let Some(value) = value {
             out.family(name, Kind::Gauge, help).sample(&[], value);
         }
     };
     let sync = report.last_sync.as_ref();
     let name = "skep_dataplane_services";
-    single(name, "Front ends in the Service maps.", sync.map(|s| &s.services as _));
-    single("skep_dataplane_backends", "Backends in the Service maps.", sync.map(|s| &s.backends as _));
+    single(name, "Front ends in the Service maps.", sync.map(|s| s.services as f64));
+    single("skep_dataplane_backends", "Backends in the Service maps.", sync.map(|s| s.backends as f64));
     let name = "skep_dataplane_problems";
-    single(name, "Problems of the dataplane; kubectl skep status lists them.", Some(&report.problems.len()));
+    single(
+        name,
+        "Problems of the dataplane; kubectl skep status lists them.",
+        Some(report.problems.len() as f64),
+    );
     let is_ebpf = report.host_routing.as_ref().map(|routing| u8::from(routing.ebpf));
     let help = "1 if eBPF programs forward the packets of pods, 0 if the kernel's network stack does.";
-    single("skep_dataplane_ebpf_host_routing", help, is_ebpf.as_ref().map(|is_ebpf| is_ebpf as _));
+    single("skep_dataplane_ebpf_host_routing", help, is_ebpf.map(f64::from));
     let policies = report.policies.as_ref().filter(|policies| policies.enforced);
     let name = "skep_network_policies";
-    single(name, "Network policies that the node enforces.", policies.map(|p| &p.policies as _));
+    single(name, "Network policies that the node enforces.", policies.map(|p| p.policies as f64));
     let name = "skep_isolated_pods";
     let help = "Pods on the node to which a network policy applies.";
-    single(name, help, policies.map(|p| &p.isolated_pods as _));
+    single(name, help, policies.map(|p| p.isolated_pods as f64));
     let name = "kubeproxy_sync_proxy_rules_last_timestamp_seconds";
     let help = "The last time proxy rules were successfully synced";
-    single(name, help, proxy.last_sync.as_ref().map(|s| s as _));
+    single(name, help, proxy.last_sync);
     let name = "kubeproxy_sync_proxy_rules_last_queued_timestamp_seconds";
     let help = "The last time a sync of proxy rules was queued";
-    single(name, help, proxy.last_queued.as_ref().map(|s| s as _));
+    single(name, help, proxy.last_queued);
     let name = "kubeproxy_sync_proxy_rules_duration_seconds";
     proxy.syncs.write(&mut out, name, "SyncProxyRules latency in seconds");
     if policies.is_some() {
@@ -148,7 +151,7 @@ pub fn node_metrics(report: &NodeReport, proxy: &ProxyFigures, policy_syncs: &Hi
             family.sample(&[("code", code)], count);
         }
     }
-    out.into_text()
+    out
 }
 
 /// No label names a machine, because a node that is cut off would have a series for each of the others.
@@ -222,7 +225,8 @@ mod tests {
         let unreachable = vec![peer(false, true), peer(false, true), peer(true, false)];
         let proxy = ProxyFigures { exclusions: 5, probes: 70, ..ProxyFigures::default() };
         let text =
-            node_metrics(&NodeReport { unreachable, ..NodeReport::default() }, &proxy, &Histogram::default());
+            node_metrics(&NodeReport { unreachable, ..NodeReport::default() }, &proxy, &Histogram::default())
+                .into_text();
         let expected = [
             "skep_peers_excluded{backends=\"pods\"} 2",
             "skep_peers_excluded{backends=\"host\"} 0",
@@ -257,7 +261,7 @@ mod tests {
         let mut syncs = Histogram::default();
         syncs.observe(Duration::from_millis(3));
         let proxy = ProxyFigures { last_sync: Some(12.5), healthz: [2, 1], ..ProxyFigures::default() };
-        let text = node_metrics(&report, &proxy, &syncs);
+        let text = node_metrics(&report, &proxy, &syncs).into_text();
         for line in [
             "# TYPE skep_dataplane_map_entries gauge",
             "skep_dataplane_map_entries{map=\"CONNTRACK\"} 7",
@@ -278,10 +282,14 @@ mod tests {
             assert!(text.lines().any(|l| l == line), "{line} is not in\n{text}");
         }
         assert!(!text.contains("last_queued"), "absent values have no sample");
-        let all = node_metrics(&report, &ProxyFigures { last_queued: Some(13.0), ..proxy.clone() }, &syncs);
+        let all = node_metrics(&report, &ProxyFigures { last_queued: Some(13.0), ..proxy.clone() }, &syncs)
+            .into_text();
         skep_reference::released::check_metrics("dataplane", &all);
         let left = PolicyReport { enforced: false, policies: 2, ..PolicyReport::default() };
         let beside = NodeReport { policies: Some(left), ..report };
-        assert!(!node_metrics(&beside, &proxy, &syncs).contains("polic"), "another program enforces them");
+        assert!(
+            !node_metrics(&beside, &proxy, &syncs).into_text().contains("polic"),
+            "another program enforces them"
+        );
     }
 }

@@ -31,7 +31,7 @@ impl DnsClient {
 
 /// The sums in the text format.
 #[must_use]
-pub(crate) fn dns_metrics(clients: &[(DnsClient, DnsResponses)]) -> String {
+pub(crate) fn dns_metrics(clients: &[(DnsClient, DnsResponses)]) -> Exposition {
     let mut out = Exposition::default();
     let help = "Responses of the node's DNS server to workloads, by response code.";
     let mut family = out.family("skep_edge_dns_responses_total", Kind::Counter, help);
@@ -46,7 +46,7 @@ pub(crate) fn dns_metrics(clients: &[(DnsClient, DnsResponses)]) -> String {
     for (client, sums) in clients {
         family.summary(&labels(client), (sums.seconds, sums.by_code.values().sum()));
     }
-    out.into_text()
+    out
 }
 
 fn labels(client: &DnsClient) -> [(&'static str, &str); 2] {
@@ -61,7 +61,7 @@ mod tests {
     fn responses_have_the_prometheus_format() {
         let client = DnsClient { namespace: "shop".into(), name: "web".into() };
         let by_code = BTreeMap::from([("NOERROR".to_owned(), 4), ("NXDOMAIN".to_owned(), 1)]);
-        let text = dns_metrics(&[(client, DnsResponses { by_code, seconds: 0.25 })]);
+        let text = dns_metrics(&[(client, DnsResponses { by_code, seconds: 0.25 })]).into_text();
         let labels = r#"client_namespace="shop",client="web""#;
         let expected = [
             format!("skep_edge_dns_responses_total{{{labels},rcode=\"NOERROR\"}} 4"),

@@ -62,7 +62,7 @@ impl WorkloadPair {
 
 /// The sums in the text format.
 #[must_use]
-pub(crate) fn workload_metrics(traffic: &[(WorkloadPair, WorkloadTraffic)]) -> String {
+pub(crate) fn workload_metrics(traffic: &[(WorkloadPair, WorkloadTraffic)]) -> Exposition {
     let mut out = Exposition::default();
     let help = "Connections between workloads, for UDP sockets, since the agent started.";
     let mut family = out.family("skep_edge_connections_total", Kind::Counter, help);
@@ -99,7 +99,7 @@ pub(crate) fn workload_metrics(traffic: &[(WorkloadPair, WorkloadTraffic)]) -> S
     for (pair, sums) in traffic {
         family.sample(&pair.labels(), sums.retransmitted);
     }
-    out.into_text()
+    out
 }
 
 #[cfg(test)]
@@ -126,7 +126,7 @@ mod tests {
             rtt_micros: 1500,
             rtts: 3,
         };
-        let text = workload_metrics(&[(pair, sums)]);
+        let text = workload_metrics(&[(pair, sums)]).into_text();
         let labels = r#"client_namespace="shop",client="web",server_namespace="shop",server="api""#;
         let expected = [
             format!("skep_edge_connections_total{{{labels},result=\"opened\"}} 4"),

@@ -53,6 +53,7 @@ use skep_client::Informer;
 use skep_client::PodCidrs;
 use skep_dataplane::Dataplane;
 use skep_dataplane::trace::Direction;
+use skep_metrics::Exposition;
 use skep_reports::{DnsReport, FlowEvent, OutsideName, Peer, SeenTraffic, ServiceName, TrafficReport};
 use source::ConnectionSource;
 use std::collections::{BTreeSet, HashMap, HashSet};
@@ -185,10 +186,10 @@ impl Traffic {
     }
 
     /// Metrics by workload. Blocks for some milliseconds.
-    pub fn metrics(&self) -> String {
+    pub fn metrics(&self) -> Exposition {
         let lists = self.0.read(MIN_INTERVAL, |readings| (readings.sums.list(), readings.dns.list()));
         // The regular readings report a failure.
-        lists.map(|(traffic, dns)| workload_metrics(&traffic) + &dns_metrics(&dns)).unwrap_or_default()
+        lists.map(|(traffic, dns)| workload_metrics(&traffic).and(dns_metrics(&dns))).unwrap_or_default()
     }
 
     /// Response of `/skep/edges`.

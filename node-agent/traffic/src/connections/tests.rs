@@ -301,7 +301,7 @@ async fn report_has_edges_and_dns_clients_with_names() {
     let (maps, traffic) = start(Some(dns_server().await));
     let response = traffic.edges().await;
     assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE, "the cluster's objects are not known yet");
-    assert_eq!(traffic.metrics(), "");
+    assert_eq!(traffic.metrics().into_text(), "");
     *traffic.0.readings.lock() = Some(Readings::default());
     let key = record(EventKind::Opened, 1).edge;
     maps.edges.lock().push((key, Edge { opened: 3, ..Edge::default() }));
@@ -328,7 +328,7 @@ async fn metrics_have_the_dns_responses_of_deleted_pods() {
     traffic.0.read(Duration::ZERO, |_| ()).unwrap();
     traffic.0.read_all(traffic.0.dns.clients().await, Duration::ZERO).unwrap();
     let expected = r#"skep_edge_dns_responses_total{client_namespace="shop",client="db",rcode="NXDOMAIN"} 2"#;
-    let metrics = traffic.metrics();
+    let metrics = traffic.metrics().into_text();
     assert!(metrics.lines().any(|line| line == expected), "{metrics}");
     assert_eq!(traffic.0.names.lock().peer(IpAddr::from([10, 244, 0, 5])).pod, "");
 }

@@ -29,6 +29,7 @@ pub(super) enum Value {
     Number(f64),
 }
 
+#[cfg(test)]
 impl AnyValue {
     pub(super) fn as_text(&self) -> Option<&str> {
         if let Some(Value::Text(text)) = &self.value { Some(text) } else { None }

@@ -1,108 +1,70 @@
-//! Converts the agent's own metrics from the Prometheus text format to OTLP, so that both have the same names and values. Pure.
+//! Converts the agent's own metrics to OTLP, so that it and Prometheus have the same names and values. Pure.
 
 use super::messages::{
     Attribute, CUMULATIVE, Distributions, HistogramPoint, Metric, Numbers, Point, SummaryPoint,
 };
 use prost::Message as _;
+use skep_metrics::Exposition;
+use skep_metrics::proto::{self, MetricFamily, MetricType};
 
-/// A line with a value.
-struct Sample<'a> {
-    name: &'a str,
-    attributes: Vec<Attribute>,
-    value: f64,
+/// The encoded metrics. `times` are the start of the counters and now, in nanoseconds since 1970.
+pub(super) fn convert(metrics: Exposition, times: (u64, u64)) -> Vec<Vec<u8>> {
+    metrics.into_families().iter().map(|family| metric(family, times).encode_to_vec()).collect()
 }
 
-fn sample(line: &str) -> Option<Sample<'_>> {
-    let (series, value) = line.rsplit_once(' ')?;
-    let (name, mut labels) = series.split_once('{').unwrap_or((series, ""));
-    let mut attributes = Vec::new();
-    while let Some((key, rest)) = labels.split_once("=\"") {
-        let (mut text, mut characters) = (String::new(), rest.chars());
-        loop {
-            match characters.next()? {
-                '"' => break,
-                '\\' => {
-                    text.push(characters.next().map(|escaped| if escaped == 'n' { '\n' } else { escaped })?)
-                }
-                other => text.push(other),
-            }
-        }
-        attributes.push(Attribute::text(key, &text));
-        labels = characters.as_str().trim_start_matches(',');
+fn attributes(series: &proto::Metric) -> Vec<Attribute> {
+    series.get_label().iter().map(|label| Attribute::text(label.name(), label.value())).collect()
+}
+
+fn histogram(series: &proto::Metric, (start, time): (u64, u64)) -> HistogramPoint {
+    let histogram = series.get_histogram();
+    let (buckets, count, mut below) = (histogram.get_bucket(), histogram.get_sample_count(), 0);
+    let cumulative = buckets.iter().map(proto::Bucket::cumulative_count).chain([count]);
+    HistogramPoint {
+        start,
+        time,
+        count,
+        sum: Some(histogram.get_sample_sum()),
+        bounds: buckets.iter().map(proto::Bucket::upper_bound).collect(),
+        buckets: cumulative.map(|count| count.saturating_sub(std::mem::replace(&mut below, count))).collect(),
+        attributes: attributes(series),
     }
-    Some(Sample { name, attributes, value: value.parse().ok()? })
 }
 
-/// The points of a histogram or summary. The samples of each are its buckets, its sum and its count, in this order.
-fn distributions<'a>(
-    samples: impl Iterator<Item = Sample<'a>>,
-    (start, time): (u64, u64),
-) -> Vec<HistogramPoint> {
-    let (mut points, mut point, mut below) = (Vec::new(), HistogramPoint::default(), 0);
-    for Sample { name, mut attributes, value } in samples {
-        if name.ends_with("_bucket") {
-            let bound = attributes.pop().and_then(|bound| bound.value.as_text()?.parse::<f64>().ok());
-            point.bounds.extend(bound.filter(|bound| bound.is_finite()));
-            point.buckets.push((value as u64).saturating_sub(std::mem::replace(&mut below, value as u64)));
-        } else if name.ends_with("_sum") {
-            point.sum = Some(value);
-        } else {
-            points.push(HistogramPoint {
-                start,
-                time,
-                count: value as u64,
-                attributes,
-                ..std::mem::take(&mut point)
-            });
-            below = 0;
-        }
-    }
-    points
-}
-
-/// The encoded metrics of a text. `times` are the start of the counters and now, in nanoseconds since 1970.
-pub(super) fn convert(text: &str, times: (u64, u64)) -> Vec<Vec<u8>> {
-    let families = text.strip_prefix("# HELP ").unwrap_or(text).split("\n# HELP ");
-    families.filter_map(|family| metric(family, times)).map(|metric| metric.encode_to_vec()).collect()
-}
-
-/// `None` for a family without samples.
-fn metric(family: &str, times @ (start, time): (u64, u64)) -> Option<Metric> {
-    let mut lines = family.lines();
-    let ((name, description), (_, kind)) = (lines.next()?.split_once(' ')?, lines.next()?.rsplit_once(' ')?);
-    let mut samples = lines.filter_map(sample).peekable();
-    samples.peek()?;
+fn metric(family: &MetricFamily, times @ (start, time): (u64, u64)) -> Metric {
     let mut metric =
-        Metric { name: name.to_owned(), description: description.to_owned(), ..Metric::default() };
-    let point = |Sample { attributes, value, .. }| Point { start, time, value: Some(value), attributes };
-    match kind {
-        "counter" => {
-            metric.sum = Some(Numbers {
-                points: samples.map(point).collect(),
-                temporality: CUMULATIVE,
-                is_monotonic: true,
-            })
+        Metric { name: family.name().to_owned(), description: family.help().to_owned(), ..Metric::default() };
+    let all = family.get_metric().iter();
+    let point = |series, value| Point { start, time, value: Some(value), attributes: attributes(series) };
+    match family.get_field_type() {
+        MetricType::COUNTER => {
+            let points = all.map(|series| point(series, series.get_counter().get_value())).collect();
+            metric.sum = Some(Numbers { points, temporality: CUMULATIVE, is_monotonic: true });
         }
-        "histogram" => {
-            let points = distributions(samples, times).iter().map(HistogramPoint::encode_to_vec).collect();
+        MetricType::HISTOGRAM => {
+            let points = all.map(|series| histogram(series, times).encode_to_vec()).collect();
             metric.histogram = Some(Distributions { points, temporality: CUMULATIVE });
         }
-        "summary" => {
-            let encode = |HistogramPoint { count, sum, attributes, .. }| {
-                SummaryPoint { start, time, count, sum: sum.unwrap_or_default(), attributes }.encode_to_vec()
+        MetricType::SUMMARY => {
+            let encode = |series: &proto::Metric| {
+                let (count, sum) = (series.get_summary().sample_count(), series.get_summary().sample_sum());
+                SummaryPoint { start, time, count, sum, attributes: attributes(series) }.encode_to_vec()
             };
-            let points = distributions(samples, times).into_iter().map(encode).collect();
-            metric.summary = Some(Distributions { points, ..Distributions::default() });
+            metric.summary =
+                Some(Distributions { points: all.map(encode).collect(), ..Distributions::default() });
         }
-        _ => metric.gauge = Some(Numbers { points: samples.map(point).collect(), ..Numbers::default() }),
+        MetricType::GAUGE | MetricType::UNTYPED => {
+            let points = all.map(|series| point(series, series.get_gauge().get_value())).collect();
+            metric.gauge = Some(Numbers { points, ..Numbers::default() });
+        }
     }
-    Some(metric)
+    metric
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skep_metrics::{Exposition, Kind};
+    use skep_metrics::Kind;
 
     #[test]
     fn labels_stay_text_and_buckets_stop_being_cumulative() {
@@ -114,7 +76,7 @@ mod tests {
             [(0.5, 1), (2.0, 3)],
             (7.25, 7),
         );
-        let metrics = convert(&out.into_text(), (1, 2));
+        let metrics = convert(out, (1, 2));
         let [calls, seconds] =
             &metrics.iter().map(|bytes| Metric::decode(&bytes[..]).unwrap()).collect::<Vec<_>>()[..]
         else {

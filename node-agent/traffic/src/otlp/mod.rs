@@ -21,6 +21,7 @@ use skep_agent_common::status::{AgentStatus, Subject};
 use skep_agent_common::tasks;
 use skep_client::Informer;
 use skep_dataplane::k8s::cluster_ips;
+use skep_metrics::Exposition;
 use skep_reports::FlowEvent;
 use skep_views::Service;
 use std::sync::Arc;
@@ -39,8 +40,8 @@ const RETRY: Duration = Duration::from_secs(5);
 pub struct Sources {
     /// Name of the node.
     pub node: String,
-    /// Returns the agent's metrics in the Prometheus format. May block.
-    pub metrics: Arc<dyn Fn() -> String + Send + Sync>,
+    /// Returns the agent's metrics. May block.
+    pub metrics: Arc<dyn Fn() -> Exposition + Send + Sync>,
     /// Has the flows.
     pub traffic: Traffic,
     /// Gets the problems.
@@ -76,7 +77,7 @@ async fn export_metrics(mut collector: Collector, sources: Sources) {
         ticks.tick().await;
         let source = sources.clone();
         let encode = move || {
-            compressed(&messages::export(&source.node, metrics::convert(&(source.metrics)(), (start, now()))))
+            compressed(&messages::export(&source.node, metrics::convert((source.metrics)(), (start, now()))))
         };
         let Ok(body) = tokio::task::spawn_blocking(encode).await else { continue };
         let failure = collector.send(body).await.err();

@@ -41,7 +41,7 @@ const FAMILIES: [Family; 4] = [
 
 /// Counters in the text format: four families of traffic, then drops of pods and of the node.
 #[must_use]
-pub fn prometheus(counters: &Counters) -> String {
+pub fn prometheus(counters: &Counters) -> Exposition {
     let rows = rows(counters);
     let mut out = Exposition::default();
     for Family { name, help, value } in &FAMILIES {
@@ -71,7 +71,7 @@ pub fn prometheus(counters: &Counters) -> String {
         let labels = [("place", place), ("reason", reason.name()), ("direction", direction(inbound))];
         family.sample(&labels, packets);
     }
-    out.into_text()
+    out
 }
 
 fn pod_labels(row: &PodRow) -> Vec<(&'static str, &str)> {
@@ -105,7 +105,7 @@ mod tests {
             }],
             node_drops: vec![(0, Drops { reason: DropReason::NoBackend, packets: 4, ..drops }), (2, drops)],
         };
-        let text = prometheus(&counters);
+        let text = prometheus(&counters).into_text();
         for line in [
             "# TYPE skep_pod_receive_bytes_total counter",
             r#"skep_pod_receive_bytes_total{namespace="default",pod="web\"0",uid="u1"} 66"#,
@@ -125,7 +125,8 @@ mod tests {
         let on = |ifindex, packets| {
             (ifindex, Drops { reason: DropReason::Malformed, inbound: true, packets, bytes: 60 * packets })
         };
-        let text = prometheus(&Counters { pods: vec![], node_drops: vec![on(0, 1), on(2, 3), on(5, 4)] });
+        let text = prometheus(&Counters { pods: vec![], node_drops: vec![on(0, 1), on(2, 3), on(5, 4)] })
+            .into_text();
         let samples: Vec<&str> = text.lines().filter(|line| line.starts_with("skep_node_drop")).collect();
         let expected = [
             r#"skep_node_drop_packets_total{place="socket",reason="malformed",direction="receive"} 1"#,

@@ -21,6 +21,7 @@ use skep_agent_common::status::{AgentStatus, Subject};
 use skep_agent_common::{pods_cgroup, tasks};
 use skep_client::{Change, Client, Collection, Informer};
 use skep_dataplane::{Dataplane, Observation, Segments, Turns};
+use skep_metrics::Exposition;
 use skep_reports::{OutsideName, Peer, TrafficReport};
 use std::collections::{BTreeMap, HashSet};
 use std::net::IpAddr;
@@ -147,9 +148,9 @@ impl RequestMetrics {
     }
 
     /// Metrics by workload and operation. Blocks for some milliseconds.
-    pub fn metrics(&self) -> String {
+    pub fn metrics(&self) -> Exposition {
         let state = self.0.read_all();
-        state.requests.metrics(now()) + &state.turns.metrics()
+        state.requests.metrics(now()).and(state.turns.metrics())
     }
 }
 

@@ -151,9 +151,9 @@ impl TurnTable {
     }
 
     /// The sums by workload in the Prometheus format; empty if there are none.
-    pub(super) fn metrics(&self) -> String {
+    pub(super) fn metrics(&self) -> Exposition {
         if self.metrics.is_empty() && self.omitted == 0 {
-            return String::new();
+            return Exposition::default();
         }
         let port = |(_, _, port): &Series| port.map_or_else(|| "other".to_owned(), |port| port.to_string());
         let ports: Vec<String> = self.metrics.keys().map(port).collect();
@@ -197,7 +197,7 @@ impl TurnTable {
         }
         let help = "Turns that are missing in the other metrics, because the node had too many pairs of client and server.";
         out.family("skep_turns_omitted_total", Kind::Counter, help).sample(&[], self.omitted);
-        out.into_text()
+        out
     }
 }
 
@@ -236,7 +236,7 @@ mod tests {
     fn reports_and_metrics_have_the_turns_since_the_start() {
         let mut table = TurnTable::default();
         read(&mut table, 1000, &[(key(5432), sums(5))], &[]);
-        assert_eq!(table.metrics(), "");
+        assert_eq!(table.metrics().into_text(), "");
         let later = TurnSums { unanswered: 1, irregular: 2, ..sums(9) };
         read(&mut table, 2000, &[(key(5432), later), (TurnKey::default(), sums(3))], &[1, 1982, 1999]);
         let [TurnReport { at_client: true, sums, irregular: 2, durations }] = &table.reports()[..] else {
@@ -251,7 +251,7 @@ mod tests {
         assert_eq!(skep_protocols::Code::CLOSED.to_string(), Figures::CLOSED, "calls have the same code");
         assert_eq!(durations.quantile(0.5), Some(0.4096));
         let (text, labels) =
-            (table.metrics(), r#"namespace="shop",workload="api",side="client",port="5432""#);
+            (table.metrics().into_text(), r#"namespace="shop",workload="api",side="client",port="5432""#);
         for line in [
             format!(r#"skep_turns_total{{{labels},result="timed"}} 4"#),
             format!(r#"skep_turns_total{{{labels},result="unanswered"}} 1"#),
@@ -284,7 +284,10 @@ mod tests {
         read(&mut table, 2, &(0..1000).map(|port| (key(port), sums(1))).collect::<Vec<_>>(), &[]);
         assert_eq!(table.metrics.len(), MAX_SERIES + 1);
         assert!(
-            table.metrics().contains(&format!("port=\"other\",result=\"timed\"}} {}\n", 1000 - MAX_SERIES))
+            table
+                .metrics()
+                .into_text()
+                .contains(&format!("port=\"other\",result=\"timed\"}} {}\n", 1000 - MAX_SERIES))
         );
     }
 }

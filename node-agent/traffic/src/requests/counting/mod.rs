@@ -295,7 +295,7 @@ impl Requests {
 
     /// All sums in the Prometheus format; empty if there are none.
     #[must_use]
-    pub(crate) fn metrics(&self, now: Duration) -> String {
+    pub(crate) fn metrics(&self, now: Duration) -> Exposition {
         let sums = &self.counts.sums;
         let mut waiting: BTreeMap<(&ServerWorkload, Protocol), (u64, Duration)> =
             sums.protocols().map(|key| (key, (0, Duration::ZERO))).collect();
@@ -305,7 +305,7 @@ impl Requests {
             (*count, *longest) = (*count + pending.count, waited.max(*longest));
         });
         if sums.is_empty() && waiting.is_empty() && self.omitted_messages == 0 && self.lost_segments == 0 {
-            return String::new();
+            return Exposition::default();
         }
         let mut out = Exposition::default();
         sums.write(&mut out);
@@ -329,6 +329,6 @@ impl Requests {
             .sample(&[], self.omitted_messages);
         let help = "TCP segments of other protocols that were not read in time.";
         out.family("skep_call_omitted_segments_total", Kind::Counter, help).sample(&[], self.lost_segments);
-        out.into_text()
+        out
     }
 }

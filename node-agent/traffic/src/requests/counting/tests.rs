@@ -69,8 +69,10 @@ impl Client {
     }
 
     fn assert_metric(&self, name: &str, rest: &str) {
-        let (text, line) =
-            (self.requests.metrics(self.now), format!(r#"{name}{{namespace="shop",workload="web",{rest}"#));
+        let (text, line) = (
+            self.requests.metrics(self.now).into_text(),
+            format!(r#"{name}{{namespace="shop",workload="web",{rest}"#),
+        );
         assert!(text.lines().any(|found| found == line), "{line} is not in\n{text}");
     }
 }
@@ -78,7 +80,7 @@ impl Client {
 #[test]
 fn requests_are_counted_for_the_workload_of_the_server() {
     let mut client = Client::new();
-    assert_eq!(client.requests.metrics(Duration::ZERO), "");
+    assert_eq!(client.requests.metrics(Duration::ZERO).into_text(), "");
     client.get("/orders/17?x=1");
     client.segment(20, flags::SENT, OK);
     client.pod = None;
@@ -98,7 +100,9 @@ fn requests_are_counted_for_the_workload_of_the_server() {
             &format!(r#"method="GET",route="/orders/{{id}}"{rest}"#),
         );
     }
-    assert!(client.requests.metrics(client.now).contains("\nskep_http_omitted_messages_total 3\n"));
+    assert!(
+        client.requests.metrics(client.now).into_text().contains("\nskep_http_omitted_messages_total 3\n")
+    );
 }
 
 #[test]
@@ -169,7 +173,7 @@ fn pod_may_count_only_http1_and_declare_its_routes() {
     let mut client = Client { pod: Some(Arc::new(pod)), ..Client::new() };
     client.segment(0, 0, "PING\r\nPING\r\n");
     client.segment(0, flags::SENT, "+PONG\r\n");
-    assert_eq!(client.requests.metrics(client.now), "");
+    assert_eq!(client.requests.metrics(client.now).into_text(), "");
     client.reconnect();
     client.get("/products/hat");
     client.segment(0, flags::SENT, OK);
@@ -217,7 +221,8 @@ fn connections_with_the_same_ports_are_told_apart_and_counted_by_verb() {
     assert!(read(100, flags::SENT | flags::LAST, (33, 117), 0, b""));
     assert!(read(200, flags::LAST, (200, 1), 0, b"\x16\x03\x01\x02\0\x01"));
     assert!(!read(300, 0, (300, 1), 0, b"something else"));
-    let (text, labels) = (requests.metrics(Duration::ZERO), r#"namespace="shop",workload="cache""#);
+    let (text, labels) =
+        (requests.metrics(Duration::ZERO).into_text(), r#"namespace="shop",workload="cache""#);
     for line in [
         format!(r#"skep_calls_total{{{labels},protocol="redis",method="PING",code="OK",result="ok"}} 4"#),
         format!(r#"skep_calls_total{{{labels},protocol="redis",method="GET",code="ERR",result="error"}} 2"#),
@@ -282,7 +287,7 @@ fn a_route_becomes_a_label_only_when_several_connections_have_asked_for_it() {
             client.get(path);
             client.segment(1, flags::SENT, OK);
         }
-        client.requests.metrics(client.now)
+        client.requests.metrics(client.now).into_text()
     };
     ask(&["/users/alice", "/users/alice", "/users/alice", "/carts/17"]);
     let text = ask(&["/users/alice", "/carts/18", "/"]);
