@@ -202,7 +202,7 @@ fn add_rule(shared: &Shared, rule: &Rule, report: &mut TraceReport) -> Result<()
                 let remedy = format!("find the cause with `kubectl skep why -n {namespace} service/{name}`");
                 let (namespace, name) = (namespace.to_string(), name.to_string());
                 report.service.get_or_insert(TraceService { namespace, name, ..TraceService::default() });
-                TraceStep::fail("backend", format!("{gets}, but has no ready endpoint"), remedy)
+                TraceStep::without_endpoint("backend", format!("{gets}, but has no ready endpoint"), remedy)
             }
             (_, []) => TraceStep::pass("backend", with),
             ([], _) => TraceStep::unknown(

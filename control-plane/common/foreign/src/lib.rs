@@ -184,7 +184,7 @@ impl Translation {
                 _ => continue,
             };
             // kind gives the same feature gates to each program.
-            if !text.contains("feature gates") || !lines.iter().any(|line| line.ends_with(text)) {
+            if !key.to_lowercase().contains("gates") || !lines.iter().any(|line| line.ends_with(text)) {
                 lines.push(format!("{key}: {text}"));
             }
         }

@@ -281,10 +281,7 @@ impl Collector {
     /// resource has its own watch, that change may be seen after the deletion of the former owner.
     async fn delete(&self, node: &Node, propagation: Option<Propagation>) -> Result<(), Status> {
         let target = self.target(node);
-        let now = match self.client.get(&target).await {
-            Ok(object) => object,
-            Err(status) => return ignore_replaced(Err(status)),
-        };
+        let Some(now) = self.client.find(&target).await? else { return Ok(()) };
         if now.meta().uid != node.meta().uid {
             return Ok(());
         }
@@ -301,7 +298,7 @@ impl Collector {
             propagation: propagation.or_else(|| Some(propagation_policy(now.meta()))),
             ..DeleteOptions::default()
         };
-        ignore_replaced(self.client.delete(&target, &options).await.map(|_| ()))
+        ignore_missing(self.client.delete(&target, &options).await.map(|_| ()))
     }
 
     async fn remove_owners(&self, node: &Node, owners: &[Uid]) -> Result<(), Status> {
@@ -340,13 +337,11 @@ impl Collector {
         .await
     }
 
-    /// Patches metadata of the current object, with its resource version as precondition.
+    /// Patches metadata of the current object, with its resource version as precondition. After a conflict, the next attempt sees
+    /// whether the object was replaced.
     async fn change(&self, node: &Node, edit: impl Fn(&mut Value) -> Option<Value>) -> Result<(), Status> {
         let target = self.target(node);
-        let object = match self.client.get(&target).await {
-            Ok(object) => object,
-            Err(status) => return ignore_replaced(Err(status)),
-        };
+        let Some(object) = self.client.find(&target).await? else { return Ok(()) };
         if object.meta().uid != node.meta().uid {
             return Ok(());
         }
@@ -354,7 +349,7 @@ impl Collector {
         metadata["uid"] = (*node.meta().uid).into();
         metadata["resourceVersion"] = object.revision().to_string().into();
         let patch = Patch::Merge(json!({"metadata": metadata}));
-        ignore_replaced(self.client.patch(&target, &patch, &WriteOptions::default()).await.map(|_| ()))
+        ignore_missing(self.client.patch(&target, &patch, &WriteOptions::default()).await.map(|_| ()))
     }
 }
 
@@ -370,14 +365,6 @@ fn propagation_policy(meta: &Meta) -> Propagation {
         (true, _) => Propagation::Orphan,
         (_, true) => Propagation::Foreground,
         _ => Propagation::Background,
-    }
-}
-
-/// Ignores errors that mean that the object is gone or replaced.
-fn ignore_replaced(result: Result<(), Status>) -> Result<(), Status> {
-    match result {
-        Err(status) if status.is_conflict() && status.message.contains("UID") => Ok(()),
-        other => ignore_missing(other),
     }
 }
 

@@ -112,12 +112,12 @@ fn refusal(target: &Target<'_>, service: &str, reason: DropReason, is_outdated: 
                 format!("{node} has no backend for {to} of {service}, although the API has {planned}");
             TraceStep::fail(STAGE, finding, status(node))
         }
-        DropReason::NoLocalBackend => TraceStep::fail(
+        DropReason::NoLocalBackend => TraceStep::without_endpoint(
             STAGE,
             format!("{service} has the traffic policy Local, and no ready endpoint on {node}"),
             "run one of its pods on that node, or set the policy to Cluster",
         ),
-        _ => TraceStep::fail(
+        _ => TraceStep::without_endpoint(
             STAGE,
             format!("{service} has no ready endpoint for {to}"),
             "trace the connection to service/NAME:PORT, which names the cause",

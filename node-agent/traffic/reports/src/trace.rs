@@ -46,6 +46,9 @@ pub struct TraceStep {
     /// The remedy if the packet does not pass; empty otherwise.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub remedy: String,
+    /// Whether it does not pass because a Service has no ready endpoint.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_endpoint: bool,
 }
 
 /// Whether a packet passes a step.
@@ -86,6 +89,12 @@ impl TraceStep {
     #[must_use]
     pub fn fail(stage: &str, finding: impl Into<String>, remedy: impl Into<String>) -> Self {
         Self { outcome: TraceOutcome::Fail, remedy: remedy.into(), ..Self::pass(stage, finding) }
+    }
+
+    /// A step that it does not pass, because a Service has no ready endpoint.
+    #[must_use]
+    pub fn without_endpoint(stage: &str, finding: impl Into<String>, remedy: impl Into<String>) -> Self {
+        Self { lacks_endpoint: true, ..Self::fail(stage, finding, remedy) }
     }
 
     /// A step that may fail, with what to check.

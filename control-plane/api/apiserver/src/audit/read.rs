@@ -4,6 +4,7 @@ use super::policy::{Extent, GroupResources, Level, Policy, Rule, Stage, Stages};
 use skep_auth::document::{self, Node, UNKNOWN};
 use skep_auth::text;
 use skep_object::decode::{Format, decode};
+use skep_object::field::FieldErrorKind;
 use skep_object::{FieldError, names};
 
 const API_VERSION: &str = "audit.k8s.io/v1";
@@ -34,7 +35,8 @@ pub(super) fn policy(text: &[u8]) -> Result<(Policy, Vec<String>), String> {
     let (policy, errors) = document::inspect(&decoded.value, read);
     let mut mistakes = decoded.duplicates;
     mistakes.extend(errors.iter().map(message));
-    let is_usable = errors.iter().all(|error| error.detail.starts_with(UNKNOWN));
+    // Only unknown fields are forbidden.
+    let is_usable = errors.iter().all(|error| error.kind == FieldErrorKind::Forbidden);
     if is_usable { Ok((policy, mistakes)) } else { Err(mistakes.join("\n")) }
 }
 

@@ -56,7 +56,7 @@ impl Answer {
         let stage = match step.stage.as_str() {
             // Rules that allow only the server's real port block a wrong one, too.
             stage if RULES.contains(&stage) => "server",
-            "translation" | "backend" if step.finding.contains("no ready endpoint") => "service",
+            _ if step.lacks_endpoint => "service",
             _ => return None,
         };
         (step.outcome == TraceOutcome::Fail && self.failures().any(|other| other.stage == stage))
@@ -250,11 +250,11 @@ mod tests {
 
     #[test]
     fn only_the_service_explains_why_it_has_no_endpoint() {
-        for (finding, keeps_remedy) in [("a has no ready endpoint", false), ("b is not in the ranges", true)]
-        {
+        let empty = TraceStep::without_endpoint("translation", "a has no ready endpoint", "change c");
+        let refused = TraceStep::fail("translation", "b is not in the ranges", "change c");
+        for (step, keeps_remedy) in [(empty, false), (refused, true)] {
             let mut answer = answer(vec![TraceStep::fail("service", "a has a wrong port", "correct a")]);
-            let steps = vec![TraceStep::fail("translation", finding, "change c")];
-            answer.add(TraceReport { steps, ..TraceReport::default() });
+            answer.add(TraceReport { steps: vec![step], ..TraceReport::default() });
             assert_eq!(answer.text().contains("change c"), keeps_remedy, "{answer:?}");
         }
     }

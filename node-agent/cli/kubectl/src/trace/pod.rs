@@ -30,6 +30,10 @@ pub(super) struct PodView {
     pub(super) has_ended: bool,
     /// Why it is not Ready; `None` if it is.
     pub(super) trouble: Option<String>,
+    /// Whether a failed probe is part of that reason.
+    pub(super) fails_probe: bool,
+    /// Whether the container that keeps it from being Ready was killed for lack of memory.
+    pub(super) lacks_memory: bool,
     /// When a container was last killed for lack of memory, and its name.
     pub(super) killed: Option<(Timestamp, String)>,
     /// The entries in `ports` of its containers and sidecars.
@@ -52,6 +56,9 @@ impl PodView {
             node_addresses: ips(&status.host_ips),
             has_ended: pod.is_finished(),
             trouble: trouble(pod),
+            fails_probe: false,
+            lacks_memory: meta.deletion_timestamp.is_none()
+                && stuck_container(pod).is_some_and(|(container, _)| killed(container).is_some()),
             killed: pod.container_statuses().filter_map(killed).max(),
             ports: pod.long_running().flat_map(|container| &container.ports).cloned().collect(),
             mesh: Mesh::of(|name| meta.annotations.get(name)),
@@ -67,16 +74,16 @@ impl PodView {
         if let (Some(trouble), Some(line)) = (&mut self.trouble, message.lines().next()) {
             trouble.push_str("; ");
             trouble.push_str(line);
+            self.fails_probe = true;
         }
     }
 
     /// What to do if it is not Ready.
     pub(super) fn advice(&self) -> String {
         let advice = format!("`kubectl describe pod -n {} {}` shows the details", self.namespace, self.name);
-        let fails_probe = self.trouble.as_ref().is_some_and(|why| why.contains("probe failed"));
-        if fails_probe && self.mesh == Some(Mesh::AMBIENT) {
+        if self.fails_probe && self.mesh == Some(Mesh::AMBIENT) {
             format!("{advice}; {}", Mesh::AMBIENT_PROBES)
-        } else if self.trouble.as_ref().is_none_or(|why| why.contains(OOM)) && self.killed.is_some() {
+        } else if (self.trouble.is_none() || self.lacks_memory) && self.killed.is_some() {
             format!("raise the container's memory limit, or let it use less; {advice}")
         } else {
             advice
@@ -125,9 +132,15 @@ fn trouble(pod: &PodDetails) -> Option<String> {
         let why = scheduled.message.non_empty().unwrap_or("no reason is given");
         return Some(format!("it is not scheduled: {why}"));
     }
-    let stuck = pod.container_statuses().filter(|container| !container.ready).find_map(container_trouble);
+    let stuck = stuck_container(pod).map(|(_, why)| why);
     let phase = if pod.status.phase == PodPhase::Other { PodPhase::Pending } else { pod.status.phase };
     Some(stuck.unwrap_or_else(|| format!("its phase is {}", phase.as_str())))
+}
+
+/// The first container that keeps a pod from being Ready, and why.
+fn stuck_container(pod: &PodDetails) -> Option<(&ContainerStatus, String)> {
+    let mut unready = pod.container_statuses().filter(|container| !container.ready);
+    unready.find_map(|container| Some((container, container_trouble(container)?)))
 }
 
 /// Why a container is not ready.

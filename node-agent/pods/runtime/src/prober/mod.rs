@@ -184,7 +184,8 @@ async fn run_handler(
                 let text = String::from_utf8_lossy(&out).into_owned();
                 bad(if text.is_empty() { format!("command exited with code {code}") } else { text })
             }
-            Err(e) if e.message.contains("DeadlineExceeded") || e.message.contains("timeout") => {
+            // Not all runtimes have the code for that.
+            Err(e) if e.code == tonic::Code::DeadlineExceeded || e.message.contains("timeout") => {
                 bad(timeout_message(h, c, ip, timeout))
             }
             Err(e) => unknown(e.to_string()),

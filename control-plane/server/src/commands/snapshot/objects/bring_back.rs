@@ -246,8 +246,7 @@ impl<'a> Work<'a> {
         let mut taken = Vec::new();
         while let Err(status) = self.write(Method::POST, &item.collection(), &body).await {
             let is_service = item.kind() == ("core", "services");
-            let more =
-                if is_service { plan::without_taken(&mut body, &status.to_string()) } else { Vec::new() };
+            let more = if is_service { plan::without_taken(&mut body, &status) } else { Vec::new() };
             if more.is_empty() {
                 return Err(status.into());
             }

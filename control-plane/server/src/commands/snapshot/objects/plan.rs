@@ -5,6 +5,7 @@
 
 use super::item::{CLAIMS, DEFINITIONS, Item, NAMESPACES, VOLUMES};
 use serde_json::{Value, json};
+use skep_object::Status;
 use skep_object::json::{is_deleting, list, text};
 use skep_object::well_known::{
     BIND_COMPLETED, BOUND_BY_CONTROLLER, ENDPOINTS_MANAGED_BY, PROVISIONED_BY, SELECTED_NODE,
@@ -293,16 +294,21 @@ pub(super) fn body(item: &Item) -> (Value, Option<String>) {
 }
 
 /// Removes from a Service the addresses or ports that the server could not allocate, by its `refusal`, and returns them.
-pub(super) fn without_taken(service: &mut Value, refusal: &str) -> Vec<String> {
+pub(super) fn without_taken(service: &mut Value, refusal: &Status) -> Vec<String> {
+    let is_refused = |field: &str| {
+        refusal.details.iter().flat_map(|details| &details.causes).any(|cause| cause.field == field)
+    };
     let mut taken = Vec::new();
-    if refusal.contains("failed to allocate IP") && service["spec"]["clusterIP"].is_string() {
+    if is_refused("spec.clusterIPs") && service["spec"]["clusterIP"].is_string() {
         taken.push(format!("address {}", text(service, "/spec/clusterIP")));
         remove(service, "/spec", &["clusterIP", "clusterIPs"]);
     }
-    let ports = (0..list(service, "/spec/ports").len()).map(|at| (format!("/spec/ports/{at}"), "nodePort"));
-    for (path, field) in ports.chain([("/spec".to_owned(), "healthCheckNodePort")]) {
+    let ports = (0..list(service, "/spec/ports").len())
+        .map(|at| (format!("/spec/ports/{at}"), format!("spec.ports[{at}]"), "nodePort"));
+    for (path, parent, field) in ports.chain([("/spec".to_owned(), "spec".to_owned(), "healthCheckNodePort")])
+    {
         let Some(port) = service.pointer(&path).and_then(|at| at[field].as_u64()) else { continue };
-        if refusal.contains(&format!("{field}: Invalid value: {port}:")) {
+        if is_refused(&format!("{parent}.{field}")) {
             taken.push(format!("node port {port}"));
             remove(service, &path, &[field]);
         }
