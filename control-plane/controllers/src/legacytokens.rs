@@ -12,8 +12,9 @@ use skep_client::{Client, ClientExt, DeleteOptions, Informer, Patch, WriteOption
 use skep_object::pod::refs;
 use skep_object::token_secret::{ACCOUNT, INVALID_SINCE, LAST_USED, TRACKING, TYPE};
 use skep_object::{Status, well_known};
+use skep_views::accounts::ServiceAccount;
 use skep_views::collections::{CONFIG_MAPS, SECRETS};
-use skep_views::{ConfigMap, Reference, Secret, Text, View, views};
+use skep_views::{ConfigMap, Secret, View};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,14 +25,6 @@ const NAME: &str = "legacy-service-account-token-cleaner";
 const UNUSED: Duration = Duration::from_secs(365 * DAY);
 const INTERVAL: Duration = Duration::from_secs(DAY);
 const DAY: u64 = 24 * 3600;
-
-views! {
-    /// A ServiceAccount.
-    struct Account: View {
-        uid: Text = "metadata" / "uid",
-        secrets: Box<[Reference]> = "secrets",
-    }
-}
 
 /// A day as labels have it: `2026-01-31`.
 fn day(text: &str) -> Option<Date> {
@@ -60,7 +53,7 @@ enum Action {
 /// What to do with a Secret. `account` is its service account; `is_mounted` says whether a pod uses it.
 fn action(
     Secret { metadata, kind, .. }: &Secret,
-    account: Option<&Account>,
+    account: Option<&ServiceAccount>,
     is_mounted: impl FnOnce() -> bool,
     now: Timestamp,
 ) -> Action {
@@ -74,7 +67,7 @@ fn action(
         metadata.labels.get(LAST_USED).is_none_or(|last| day(last).is_some_and(|last| last < day_of(limit)));
     // Only generated tokens are listed in their account.
     let uid = metadata.annotations.get(well_known::SERVICE_ACCOUNT_UID).unwrap_or_default();
-    let account = account.filter(|account| uid.is_empty() || account.uid == uid);
+    let account = account.filter(|account| uid.is_empty() || account.metadata.uid == uid);
     let is_generated =
         account.is_some_and(|account| account.secrets.iter().any(|listed| listed.name == metadata.name));
     if !is_unused || !is_generated || is_mounted() {
@@ -111,7 +104,7 @@ impl Controller {
             let (namespace, name) = (&object.meta().namespace, &object.meta().name);
             let account =
                 self.accounts.get(namespace, secret.metadata.annotations.get(ACCOUNT).unwrap_or_default());
-            let account = account.map(|account| Account::decode(&account));
+            let account = account.map(|account| ServiceAccount::decode(&account));
             let is_mounted = || {
                 let names = mounted.entry(namespace.clone()).or_insert_with(|| self.mounted(namespace));
                 names.contains(&**name)

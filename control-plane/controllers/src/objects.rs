@@ -1,9 +1,9 @@
 //! Functions on objects of any kind, and the metadata of the workloads that controllers decode in full. Pure: no clock or I/O.
 
 use jiff::Timestamp;
+use serde::Deserialize;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{IgnoredAny, MapAccess};
-use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use skep_client::Reference;
 use skep_object::conditions::{self, Condition};
@@ -11,7 +11,6 @@ use skep_object::disruption::DISRUPTION_TARGET;
 use skep_object::meta::OwnerReference;
 use skep_object::{Meta, Object};
 use skep_views::decode::{Field, Mode};
-use skep_views::{ConditionStatus, FromTree, Text, views};
 use std::collections::BTreeMap;
 use std::ops::Deref;
 
@@ -48,35 +47,6 @@ impl Deref for ObjectMeta {
 impl Field for ObjectMeta {
     fn from_map<'de, A: MapAccess<'de>>(map: A, _: Mode) -> Result<Option<Self>, A::Error> {
         Self::deserialize(MapAccessDeserializer::new(map)).map(Some)
-    }
-}
-
-/// A view together with its tree, for what is read and also written back with its unknown fields.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-#[serde(transparent)]
-pub(crate) struct WithTree<V> {
-    pub(crate) tree: Value,
-    #[serde(skip)]
-    view: V,
-}
-
-impl<V: FromTree> From<Value> for WithTree<V> {
-    fn from(tree: Value) -> Self {
-        WithTree { view: V::from_tree(&tree), tree }
-    }
-}
-
-impl<V> Deref for WithTree<V> {
-    type Target = V;
-
-    fn deref(&self) -> &V {
-        &self.view
-    }
-}
-
-impl<V: FromTree> Field for WithTree<V> {
-    fn from_map<'de, A: MapAccess<'de>>(map: A, mode: Mode) -> Result<Option<Self>, A::Error> {
-        Ok(Value::from_map(map, mode)?.map(Self::from))
     }
 }
 
@@ -125,16 +95,6 @@ pub(crate) fn disruption_target(pod: &Meta, cause: Option<(&str, &str)>, now: Ti
         condition["observedGeneration"] = pod.generation.into();
     }
     condition
-}
-
-views! {
-    /// A condition that [`set_condition`] has written.
-    pub(crate) struct Reported {
-        kind: Text = "type",
-        status: ConditionStatus = "status",
-        reason: Text = "reason",
-        observed_generation: Option<i64> = "observedGeneration",
-    }
 }
 
 /// Sets a condition with the generation of the object that it is about. Objects that were stored without a generation have 0.

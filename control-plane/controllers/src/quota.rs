@@ -3,7 +3,6 @@
 //! In between, each write updates the usage in its own transaction. A recalculated usage is therefore only written if the quota has
 //! not changed since.
 
-use crate::objects::WithTree;
 use crate::reconcile::work_with;
 use crate::runtime::{self, Key, Outcome, Queue};
 use crate::{Context, ManagedResource};
@@ -15,7 +14,8 @@ use skep_object::quota::devices::{Related, requester};
 use skep_object::quota::usage;
 use skep_object::{GroupResource, Object, Status};
 use skep_views::collections::{DEVICE_CLASSES, PODS, RESOURCE_CLAIMS, RESOURCE_QUOTAS};
-use skep_views::{Text, View, views};
+use skep_views::devices::DeviceClass;
+use skep_views::{View, WithTree, views};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,11 +37,6 @@ views! {
         hard: Option<Value> = "hard",
         /// Only in the status.
         used: Value = "used",
-    }
-
-    /// A DeviceClass.
-    struct DeviceClass: View {
-        extended_resource: Text = "spec" / "extendedResourceName",
     }
 }
 
@@ -82,7 +77,7 @@ fn of_extended(quotas: &[Arc<Object>]) -> Vec<Key> {
 fn follow_devices(context: &Context, quotas: &Informer, queue: &Queue) {
     let all = quotas.clone();
     runtime::enqueue(&context.informers.of(&DEVICE_CLASSES), queue, move |change| {
-        let name = |class: &Object| DeviceClass::decode(class).extended_resource;
+        let name = |class: &Object| DeviceClass::decode(class).spec.extended_resource.unwrap_or_default();
         if runtime::concerns(change, name) { of_extended(&all.list()) } else { Vec::new() }
     });
     let all = quotas.clone();

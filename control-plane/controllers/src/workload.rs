@@ -30,11 +30,6 @@ views! {
         match_labels: TextMap = "matchLabels",
         match_expressions: Box<[FieldRequirement]> = "matchExpressions",
     }
-
-    /// The labels of a pod template.
-    pub(crate) struct TemplateLabels {
-        labels: TextMap = "metadata" / "labels",
-    }
 }
 
 /// A number of pods, which may be relative to another one.

@@ -8,40 +8,24 @@ use crate::{Scheduler, State};
 use serde_json::Value;
 use skep_client::Change;
 use skep_object::Object;
-use skep_views::storage::CsiSource;
-use skep_views::{ClaimObject, CsiDriver, FromTree, StorageClass, View, VolumeAttachment, views};
+use skep_views::storage::{CsiNode, CsiSource, DriverEntry};
+use skep_views::{ClaimObject, CsiDriver, FromTree, PersistentVolume, StorageClass, View, VolumeAttachment};
 use std::collections::BTreeMap;
 
 /// Begins the handles of volumes that are not provisioned yet; drivers choose others.
 const UNBOUND: &str = "unbound:";
 
-views! {
-    struct CsiNode: View {
-        drivers: Box<[Driver]> = "spec" / "drivers",
-    }
-
-    struct Driver {
-        name: String = "name",
-        count: Option<u64> = "allocatable" / "count",
-    }
-
-    /// A PersistentVolume.
-    struct Volume {
-        csi: CsiSource = "spec" / "csi",
-    }
-}
-
 /// The driver and handle of a PersistentVolume; `None` if it is of another type.
 fn csi_volume(volume: &Value) -> Option<CsiVolume> {
-    let CsiSource { driver, volume_handle } = Volume::from_tree(volume).csi;
+    let CsiSource { driver, volume_handle } = PersistentVolume::from_tree(volume).spec.csi?;
     let (driver, handle) = (driver?.to_string(), volume_handle.to_string());
     (!driver.is_empty() && !handle.is_empty()).then_some(CsiVolume { driver, handle })
 }
 
 /// The limits that a CSINode has.
 fn limits(csi_node: &CsiNode) -> BTreeMap<String, usize> {
-    let limit = |driver: &Driver| Some((driver.name.clone(), usize::try_from(driver.count?).ok()?));
-    csi_node.drivers.iter().filter_map(limit).collect()
+    let limit = |driver: DriverEntry| Some((driver.name.to_string(), usize::try_from(driver.limit?).ok()?));
+    csi_node.drivers.iter().map(DriverEntry::from_tree).filter_map(limit).collect()
 }
 
 /// Node and volume of a VolumeAttachment.
@@ -77,7 +61,8 @@ impl Scheduler {
         let Some(latest) = change.latest() else { return };
         let csi_node = change.new.as_deref().map(CsiNode::decode).unwrap_or_default();
         let limits = limits(&csi_node);
-        let drivers = csi_node.drivers.into_iter().map(|driver| driver.name).collect();
+        let drivers =
+            csi_node.drivers.iter().map(|driver| DriverEntry::from_tree(driver).name.to_string()).collect();
         let (mut state, mut is_changed) = (self.state.lock(), false);
         state.cluster.change_csi(&latest.meta().name, |csi| {
             is_changed = csi.limits != limits || csi.drivers != drivers;

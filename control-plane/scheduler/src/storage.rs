@@ -1,12 +1,13 @@
 //! Retries pods with claims after changes of the objects that decide about their volumes.
 
-use crate::core::claims::{StorageCapacity, size};
+use crate::core::claims::size;
 use crate::core::plugins::filter::Plugin;
 use crate::{Scheduler, State};
 use serde_json::Value;
 use skep_client::Change;
 use skep_object::Object;
 use skep_object::volume::class_of;
+use skep_views::storage::StorageCapacity;
 use skep_views::{PersistentVolume, View};
 use std::sync::Arc;
 

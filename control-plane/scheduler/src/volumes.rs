@@ -86,7 +86,7 @@ views! {
     }
 
     /// What the volumes for a PersistentVolumeClaim are found by.
-    struct Wanted {
+    struct ClaimBinding {
         key: ClaimKey = "metadata",
         volume: Text = "spec" / "volumeName",
     }
@@ -116,7 +116,7 @@ impl Volumes {
 
     /// The volumes that matter for a claim: the one that it names, or else the one that is reserved for it, or else all that are free.
     fn for_claim(&self, claim: &Value) -> Cow<'_, [Value]> {
-        let Wanted { key, volume } = Wanted::from_tree(claim);
+        let ClaimBinding { key, volume } = ClaimBinding::from_tree(claim);
         if !volume.is_empty() {
             return Cow::Borrowed(self.get(&volume).map(std::slice::from_ref).unwrap_or_default());
         }

@@ -1,6 +1,6 @@
 //! Validates changes of the pod CIDRs that are added to the cluster, which every node applies at once.
 
-use crate::address_pools::{self, ServiceCidr};
+use crate::address_pools;
 use crate::flags::Serve;
 use serde_json::Value;
 use skep_base::cidr::{self, IpNet};
@@ -10,6 +10,7 @@ use skep_object::{GroupResource, Object, Status};
 use skep_pools::Range;
 use skep_registry::cache::Caches;
 use skep_registry::hooks::{TxnExtras, TxnHook, WriteRequest};
+use skep_views::service::ServiceCidr;
 use skep_views::{Node, View};
 use std::sync::Arc;
 

@@ -9,22 +9,10 @@ use skep_object::{GroupResource, Object, Status};
 use skep_pools::{Pool, Range};
 use skep_registry::cache::Caches;
 use skep_registry::hooks::{TxnExtras, TxnHook, WriteRequest};
-use skep_views::{FromTree, Text, View, views};
+use skep_views::service::ServiceCidr;
+use skep_views::{FromTree, View};
 use std::net::IpAddr;
 use std::sync::Arc;
-
-views! {
-    /// A ServiceCIDR.
-    pub(crate) struct ServiceCidr: View {
-        cidrs: Box<[Text]> = "spec" / "cidrs",
-    }
-}
-
-impl ServiceCidr {
-    pub(crate) fn cidrs(&self) -> impl Iterator<Item = &str> {
-        self.cidrs.iter().map(Text::as_str)
-    }
-}
 
 /// Addresses, and who uses them.
 type Used = (Range, String);

@@ -1,10 +1,9 @@
 //! IP addresses of nodes, and CIDRs of pods and Services.
 
-pub(crate) use skep_agent_common::subnets::{parse_subnet, subnet};
+pub(crate) use skep_agent_common::subnets::{parse_subnet, pod_cidrs, subnet};
 
-use crate::node_details::NodeDetails;
 use skep_dataplane::{Ipv4Cidr, Ipv6Cidr};
-use skep_views::{Condition, ConditionStatus, PodDetails};
+use skep_views::{Condition, ConditionStatus, NodeDetails, PodDetails};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 

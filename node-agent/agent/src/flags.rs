@@ -412,8 +412,8 @@ impl Flags {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node_details::NodeDetails;
     use skep_views::FromTree as _;
+    use skep_views::NodeDetails;
 
     #[test]
     fn released_flags_are_there_and_documented() {

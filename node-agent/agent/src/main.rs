@@ -23,7 +23,6 @@ mod image_settings;
 mod images;
 mod load_balancer_ports;
 mod node;
-mod node_details;
 mod node_report;
 mod other_plugin;
 mod pod_cidrs;

@@ -1,7 +1,6 @@
 //! The change between Skep's pod network and another CNI plugin, and the pods that are in the wrong one.
 
 use crate::agent::{Base, network_config, pod_networks};
-use crate::node_details::NodeDetails;
 use crate::status::Subject;
 use crate::{addresses, qdiscs, routes, tasks};
 use serde_json::json;
@@ -9,7 +8,7 @@ use skep_client::{Collection, Patch, PodCidrs, WriteOptions};
 use skep_network::veth::Sources;
 use skep_network::{Network, precedence};
 use skep_settings::pod_network::NetworkMode;
-use skep_views::{PodDetails, View as _};
+use skep_views::{NodeDetails, PodDetails, View as _};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;

@@ -1,14 +1,13 @@
 //! Health check port of the Service proxy, with the same responses as kube-proxy: `/healthz` reports whether
 //! the Service maps follow the API and the node is not being deleted, `/livez` only the former.
 
-use crate::node_details::NodeDetails;
 use crate::plain_http::{self, Answer};
 use crate::status::{AgentStatus, Health, HealthEndpoint, Subject};
 use hyper::StatusCode;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use skep_client::Informer;
-use skep_views::View as _;
+use skep_views::{NodeDetails, View as _};
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::time::Instant;
 

@@ -7,23 +7,18 @@ use skep_object::Object;
 use skep_object::classes::newest_marked;
 use skep_object::well_known::INGRESS_CLASS;
 use skep_registry::hooks::{Operation, WriteRequest};
-use skep_views::{FromTree as _, Text, TextMap, views};
+use skep_views::FromTree as _;
+use skep_views::ingress::Ingress;
 use std::sync::Arc;
 
 /// API group of Ingresses and their classes.
 pub(crate) const GROUP: &str = "networking.k8s.io";
 
-views! {
-    struct Ingress {
-        annotations: TextMap = "metadata" / "annotations",
-        class: Option<Text> = "spec" / "ingressClassName",
-    }
-}
-
 /// Whether the write creates an Ingress without a class.
 pub(crate) fn needs_default(request: &WriteRequest<'_>, ingress: &Value) -> bool {
-    let has_none =
-        |ingress: Ingress| ingress.class.is_none() && ingress.annotations.get(INGRESS_CLASS).is_none();
+    let has_none = |Ingress { metadata, spec, .. }| {
+        spec.class_name.is_none() && metadata.annotations.get(INGRESS_CLASS).is_none()
+    };
     request.operation == Operation::Create
         && is(request, GROUP, "ingresses")
         && has_none(Ingress::from_tree(ingress))

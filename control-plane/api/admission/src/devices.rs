@@ -9,8 +9,9 @@ use skep_object::validation::same;
 use skep_object::{FieldError, Object, Path, Status, well_known};
 use skep_registry::hooks::{Operation, WriteRequest};
 use skep_registry::request::UserInfo;
-use skep_views::pod::FieldRequirement;
-use skep_views::{FromTree as _, Present, View as _, views};
+use skep_views::devices::ResourceClaim;
+use skep_views::volume_details::NodeTerm;
+use skep_views::{FromTree as _, View as _};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Verbs on `resourceclaims/binding`, of which one suffices: admission does not see how a client sends its change.
@@ -20,46 +21,16 @@ const ON_ANY_NODE: &[&str] = &["arbitrary-node:update", "arbitrary-node:patch"];
 /// The same for devices on the node on which the driver's pod runs.
 const ON_OWN_NODE: &[&str] = &["associated-node:update", "associated-node:patch"];
 
-views! {
-    /// A ResourceClaim, or a template of one.
-    struct Claim: View {
-        spec: ClaimSpec = "spec",
-        allocation: Allocation = "status" / "allocation",
-    }
-
-    struct ClaimSpec {
-        requests: Box<[Request]> = "devices" / "requests",
-        of_template: Box<[Request]> = "spec" / "devices" / "requests",
-    }
-
-    struct Request {
-        is_admin: bool = "exactly" / "adminAccess",
-    }
-
-    struct Allocation {
-        devices: Box<[Device]> = "devices" / "results",
-        node_terms: Box<[NodeTerm]> = "nodeSelector" / "nodeSelectorTerms",
-    }
-
-    struct Device {
-        is_admin: bool = "adminAccess",
-    }
-
-    struct NodeTerm {
-        fields: Box<[FieldRequirement]> = "matchFields",
-        expressions: Box<[Present]> = "matchExpressions",
-    }
-}
-
 /// The first request that asks for admin access.
-fn requested(requests: &[Request]) -> Option<Path> {
-    let position = requests.iter().position(|request| request.is_admin)?;
+fn requested(claim: &Value) -> Option<Path> {
+    let requests = ResourceClaim::from_tree(claim).devices.requests;
+    let position = requests.iter().position(|one| one.exactly.as_ref().is_some_and(|it| it.admin_access))?;
     Some(Path::new("spec.devices.requests").index(position).child("adminAccess"))
 }
 
 /// The first device that a claim has with admin access.
-fn granted(claim: &Claim) -> Option<Path> {
-    let position = claim.allocation.devices.iter().position(|device| device.is_admin)?;
+fn granted(claim: &ResourceClaim) -> Option<Path> {
+    let position = claim.granted().iter().position(|device| device.admin_access)?;
     Some(Path::new("status.allocation.devices.results").index(position).child("adminAccess"))
 }
 
@@ -71,13 +42,11 @@ pub(crate) fn admin_access(request: &WriteRequest<'_>, new: &Value, old: Option<
     }
     match (&*row.plural, request.subresource, request.operation) {
         // Specs are immutable.
-        ("resourceclaims", "", Operation::Create) => requested(&Claim::from_tree(new).spec.requests),
-        ("resourceclaimtemplates", "", Operation::Create) => {
-            requested(&Claim::from_tree(new).spec.of_template)
-        }
+        ("resourceclaims", "", Operation::Create) => requested(new),
+        ("resourceclaimtemplates", "", Operation::Create) => requested(&new["spec"]),
         ("resourceclaims", "status", _) => {
-            let had_it = || old.is_some_and(|old| granted(&Claim::decode(old)).is_some());
-            granted(&Claim::from_tree(new)).filter(|_| !had_it())
+            let had_it = || old.is_some_and(|old| granted(&ResourceClaim::decode(old)).is_some());
+            granted(&ResourceClaim::from_tree(new)).filter(|_| !had_it())
         }
         _ => None,
     }
@@ -160,8 +129,10 @@ fn changed_drivers<'v>(new: &'v Value, old: &'v Value) -> BTreeSet<&'v str> {
 
 /// Whether a service account's pod runs on the only node that can use the devices of a claim.
 fn runs_on_node_of(user: &UserInfo, claim: &Value) -> bool {
-    let [term] = &*Claim::from_tree(claim).allocation.node_terms else { return false };
-    let ([field], []) = (&*term.fields, &*term.expressions) else { return false };
+    let nodes = ResourceClaim::from_tree(claim).status.allocation.and_then(|allocation| allocation.nodes);
+    let Some([term]) = nodes.as_ref().map(|nodes| &*nodes.terms) else { return false };
+    let term = NodeTerm::from_tree(term);
+    let ([field], []) = (&*term.match_fields, &*term.match_expressions) else { return false };
     let is_name = field.key == "metadata.name" && field.operator == "In";
     let ([node], Some([own])) =
         (&*field.values, user.extra.get(well_known::AUTHENTICATED_NODE).map(Vec::as_slice))

@@ -6,19 +6,12 @@ use skep_auth::authz::rbac::Access;
 use skep_object::{Object, Status};
 use skep_pools::Pool;
 use skep_registry::hooks::WriteRequest;
-use skep_views::service::Ingress;
-use skep_views::{FromTree as _, View as _, views};
+use skep_views::{FromTree as _, Service, View as _};
 use std::collections::HashSet;
 use std::sync::Arc;
 
 /// The annotation of a pool that allows a change to take addresses from Services.
 const RELEASE: &str = "network.skep.dev/release-addresses";
-
-views! {
-    struct Service: View {
-        ingress: Box<[Ingress]> = "status" / "loadBalancer" / "ingress",
-    }
-}
 
 fn addresses(service: &Service) -> impl Iterator<Item = &str> {
     service.ingress.iter().map(|entry| &*entry.ip).filter(|ip| !ip.is_empty())

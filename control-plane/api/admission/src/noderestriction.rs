@@ -12,9 +12,12 @@ use skep_object::pod::refs;
 use skep_object::validation::same;
 use skep_object::{GroupResource, Object, Status, well_known};
 use skep_registry::hooks::{Operation, WriteRequest};
+use skep_views::accounts::{TokenRequest, TokenSpec, WantedToken};
 use skep_views::certificates::SigningRequest;
+use skep_views::node::OfNode;
+use skep_views::pod_details::Volume;
 use skep_views::{
-    FromTree as _, Header, PersistentVolume, PersistentVolumeClaim, Present, Reference, Text, TextMap,
+    CsiDriver, FromTree as _, Header, NodeDetails, PersistentVolume, PersistentVolumeClaim, PodDetails, Text,
     View as _, views,
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -48,78 +51,6 @@ struct GuardedStatus {
 }
 
 views! {
-    /// A pod or a ResourceSlice.
-    struct OfNode: View {
-        node_name: Text = "spec" / "nodeName",
-    }
-
-    struct MirrorPod {
-        owners: Box<[Owner]> = "metadata" / "ownerReferences",
-        node_name: Text = "spec" / "nodeName",
-    }
-
-    struct Owner {
-        api_version: Text = "apiVersion",
-        kind: Text = "kind",
-        name: Text = "name",
-        uid: Text = "uid",
-        controller: bool = "controller",
-        blocks_deletion: bool = "blockOwnerDeletion",
-    }
-
-    /// A pod for which a token or a certificate is requested.
-    struct Pod: View {
-        annotations: TextMap = "metadata" / "annotations",
-        spec: PodSpec = "spec",
-    }
-
-    struct PodSpec {
-        node_name: Text = "nodeName",
-        account: Text = "serviceAccountName",
-        volumes: Box<[Volume]> = "volumes",
-    }
-
-    struct Volume {
-        name: Text = "name",
-        claim: Text = "persistentVolumeClaim" / "claimName",
-        ephemeral: Option<Present> = "ephemeral",
-        driver: Text = "csi" / "driver",
-        sources: Box<[Projection]> = "projected" / "sources",
-    }
-
-    struct Projection {
-        token: Option<Token> = "serviceAccountToken",
-        signer: Option<Text> = "podCertificate" / "signerName",
-    }
-
-    struct Token {
-        audience: Text = "audience",
-    }
-
-    struct CsiDriver: View {
-        tokens: Box<[Token]> = "spec" / "tokenRequests",
-    }
-
-    struct Node: View {
-        labels: BTreeMap<Text, Text> = "metadata" / "labels",
-        spec: NodeSpec = "spec",
-    }
-
-    struct NodeSpec {
-        pod_cidr: Text = "podCIDR",
-        pod_cidrs: Box<[Text]> = "podCIDRs",
-        config_source: Option<Present> = "configSource",
-    }
-
-    struct TokenRequest {
-        spec: TokenSpec = "spec",
-    }
-
-    struct TokenSpec {
-        bound: Reference = "boundObjectRef",
-        audiences: Box<[Text]> = "audiences",
-    }
-
     struct PodCertificateRequest {
         spec: CertificateSpec = "spec",
     }
@@ -259,8 +190,8 @@ impl Check<'_> {
                 refs::MIRROR
             ));
         }
-        let MirrorPod { owners, node_name } = MirrorPod::from_tree(pod);
-        if node_name != node {
+        let PodDetails { metadata, spec, .. } = PodDetails::from_tree(pod);
+        if spec.node_name != node {
             return self
                 .refuse(format!("node {node:?} can only create pods with spec.nodeName set to itself"));
         }
@@ -269,7 +200,7 @@ impl Check<'_> {
                 "node {node:?} can only create pods with {which} owner reference set to itself"
             ))
         };
-        let owner = match &*owners {
+        let owner = match &*metadata.owner_references {
             [] => return itself("an"),
             [owner] => owner,
             _ => return itself("a single"),
@@ -329,7 +260,7 @@ impl Check<'_> {
         if name != node {
             return self.refuse(format!("node {node:?} is not allowed to modify node {name:?}"));
         }
-        let new = Node::from_tree(self.new);
+        let new = NodeDetails::from_tree(self.new);
         self.pod_ranges(&new)?;
         let has_source = new.spec.config_source.is_some();
         match (self.request.operation, self.old) {
@@ -339,7 +270,7 @@ impl Check<'_> {
                         "node {node:?} is not allowed to create pods with a non-nil configSource"
                     ));
                 }
-                match forbidden_labels(&new, &Node::default()).as_str() {
+                match forbidden_labels(&new, &NodeDetails::default()).as_str() {
                     "" => Ok(()),
                     labels => self.refuse(format!(
                         "node {node:?} is not allowed to set the following labels: {labels}"
@@ -361,7 +292,7 @@ impl Check<'_> {
                         return self.refuse(format!("node {node:?} is not allowed to modify {what}"));
                     }
                 }
-                match forbidden_labels(&new, &Node::from_tree(old)).as_str() {
+                match forbidden_labels(&new, &NodeDetails::from_tree(old)).as_str() {
                     "" => Ok(()),
                     labels => self.refuse(format!("is not allowed to modify labels: {labels}")),
                 }
@@ -371,8 +302,8 @@ impl Check<'_> {
     }
 
     /// A node that chose its pod ranges would get the packets for the pods of others.
-    fn pod_ranges(&self, new: &Node) -> Result<(), Status> {
-        fn ranges(node: &Node) -> BTreeSet<&Text> {
+    fn pod_ranges(&self, new: &NodeDetails) -> Result<(), Status> {
+        fn ranges(node: &NodeDetails) -> BTreeSet<&Text> {
             node.spec
                 .pod_cidrs
                 .iter()
@@ -380,7 +311,8 @@ impl Check<'_> {
                 .filter(|range| !range.is_empty())
                 .collect()
         }
-        let is_given = || ranges(new).is_subset(&ranges(&self.old.map(Node::decode).unwrap_or_default()));
+        let is_given =
+            || ranges(new).is_subset(&ranges(&self.old.map(NodeDetails::decode).unwrap_or_default()));
         if !self.lookup.allocates_pod_ranges || self.request.subresource == "status" || is_given() {
             return Ok(());
         }
@@ -466,17 +398,17 @@ impl Check<'_> {
             }
         };
         named("nodes", "", "node", &spec.node, &spec.node_uid)?;
-        let pod = Pod::decode(&*named("pods", namespace, "pod", &spec.pod, &spec.pod_uid)?);
+        let pod = PodDetails::decode(&*named("pods", namespace, "pod", &spec.pod, &spec.pod_uid)?);
         let shown = format!("{namespace}/{}", spec.pod);
         if pod.spec.node_name != node {
             return self.refuse(format!(
                 "pod {shown:?} is not running on node {node:?} named in the PodCertificateRequest"
             ));
         }
-        if pod.annotations.get(refs::MIRROR).is_some() {
+        if pod.metadata.annotations.get(refs::MIRROR).is_some() {
             return self.refuse(format!("pod {shown:?} is a mirror pod"));
         }
-        let (account, of_pod) = (&*spec.account, &*pod.spec.account);
+        let (account, of_pod) = (&*spec.account, &*pod.spec.service_account_name);
         if account != of_pod {
             return self.refuse(format!(
                 "PodCertificateRequest for pod {shown:?} contains serviceAccountName ({account:?}) that differs from \
@@ -485,7 +417,7 @@ impl Check<'_> {
         }
         named("serviceaccounts", namespace, "serviceAccount", account, &spec.account_uid)?;
         let signer = &*spec.signer;
-        let mut sources = pod.spec.volumes.iter().flat_map(|volume| volume.sources.iter());
+        let mut sources = pod.spec.volumes.iter().flat_map(|volume| volume.projections.iter());
         if sources.any(|source| source.signer.as_deref() == Some(signer)) {
             return Ok(());
         }
@@ -506,7 +438,7 @@ impl Check<'_> {
         if request.operation != Operation::Create || request.subresource != "token" {
             return Ok(());
         }
-        let TokenSpec { bound, audiences } = TokenRequest::from_tree(self.new).spec;
+        let TokenSpec { bound, audiences, .. } = TokenRequest::from_tree(self.new).spec;
         if bound.api_version != "v1" || bound.kind != "Pod" || bound.name.is_empty() {
             return self.refuse("node requested token not bound to a pod");
         }
@@ -521,7 +453,7 @@ impl Check<'_> {
                  have been deleted and then recreated"
             ));
         }
-        let spec = Pod::decode(&pod).spec;
+        let spec = PodDetails::decode(&pod).spec;
         if spec.node_name != self.node {
             return self.refuse("node requested token bound to a pod scheduled on a different node");
         }
@@ -529,20 +461,20 @@ impl Check<'_> {
     }
 
     /// An agent may only request tokens for audiences that the pod's volumes name.
-    fn audience(&self, requested: &[Text], volumes: &[Volume], pod: &str) -> Result<(), Status> {
+    fn audience(&self, requested: &[String], volumes: &[Volume], pod: &str) -> Result<(), Status> {
         let audience = match requested {
             [] => "",
             [one] => one.as_str(),
             _ => return self.refuse("node may only request 0 or 1 audiences"),
         };
-        let is_named = |token: &Token| token.audience == audience;
+        let is_named = |token: &WantedToken| token.audience == audience;
         let mut missing = None;
         for volume in volumes {
-            if volume.sources.iter().filter_map(|source| source.token.as_ref()).any(is_named) {
+            if volume.projections.iter().filter_map(|source| source.token.as_ref()).any(is_named) {
                 return Ok(());
             }
             match self.driver(volume, pod) {
-                Ok(Some(driver)) if driver.tokens.iter().any(is_named) => return Ok(()),
+                Ok(Some(driver)) if driver.spec.tokens.iter().any(is_named) => return Ok(()),
                 Ok(_) => {}
                 Err(status) if status.is_not_found() => missing = missing.or(Some(status.message)),
                 Err(status) => return Err(status),
@@ -573,10 +505,10 @@ impl Check<'_> {
                 || Status::not_found(&GroupResource::new(group, resource.trim_end_matches('s')), name);
             found.ok_or_else(missing)
         };
-        let claim =
-            non_empty(&volume.claim).or_else(|| volume.ephemeral.map(|_| format!("{pod}-{}", volume.name)));
+        let claim = volume.claim_name.as_deref().and_then(non_empty);
+        let claim = claim.or_else(|| volume.ephemeral.as_ref().map(|_| format!("{pod}-{}", volume.name)));
         let name = match claim {
-            None => non_empty(&volume.driver),
+            None => non_empty(&volume.csi_driver),
             Some(claim) => {
                 let claim = get("", "persistentvolumeclaims", self.request.namespace, &claim)?;
                 let volume = get(
@@ -594,9 +526,11 @@ impl Check<'_> {
 }
 
 /// The changed labels that an agent may not set, comma-separated.
-fn forbidden_labels(new: &Node, old: &Node) -> String {
-    let keys: BTreeSet<&str> = new.labels.keys().chain(old.labels.keys()).map(Text::as_str).collect();
-    let changed = keys.into_iter().filter(|key| new.labels.get(*key) != old.labels.get(*key));
+fn forbidden_labels(new: &NodeDetails, old: &NodeDetails) -> String {
+    // A node may send many labels, and a `TextMap` is searched from its start.
+    let [new, old] = [new, old].map(|node| BTreeMap::from_iter(node.metadata.labels.iter()));
+    let keys: BTreeSet<&str> = new.keys().chain(old.keys()).copied().collect();
+    let changed = keys.into_iter().filter(|key| new.get(*key) != old.get(*key));
     changed.filter(|key| !may_label(key)).collect::<Vec<_>>().join(", ")
 }
 

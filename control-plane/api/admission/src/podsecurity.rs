@@ -9,7 +9,7 @@ use skep_metrics::{Exposition, Numbers};
 use skep_object::{FieldError, Object, Status, version};
 use skep_registry::annotations::annotate;
 use skep_registry::hooks::{Operation, WriteRequest};
-use skep_views::{FromTree as _, Header, Text, View as _, views};
+use skep_views::{FromTree as _, Header, PodDetails, View as _};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -33,12 +33,6 @@ const TEMPLATES: [(&str, &str, &str); 9] = [
 /// Subresources of pods that do not affect pod security.
 const HARMLESS: [&str; 8] =
     ["exec", "attach", "binding", "eviction", "log", "portforward", "proxy", "status"];
-
-views! {
-    struct Pod: View {
-        runtime_class: Text = "spec" / "runtimeClassName",
-    }
-}
 
 /// The path of the pod template in the written object; none if pod security does not apply.
 pub(crate) fn applies_to(request: &WriteRequest<'_>) -> Option<&'static str> {
@@ -271,7 +265,9 @@ pub(crate) fn check_namespace(
     }
     let (mut pods, classes) = (pods(), &exemptions.runtime_classes);
     if !classes.is_empty() {
-        pods.retain(|pod| !is_among(classes, &Pod::decode(pod).runtime_class));
+        pods.retain(|pod| {
+            !is_among(classes, &PodDetails::decode(pod).spec.runtime_class_name.unwrap_or_default())
+        });
     }
     warnings.extend(existing_pod_warnings(request.name, enforce, pods));
     Ok(())

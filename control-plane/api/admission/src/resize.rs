@@ -7,18 +7,7 @@ use skep_object::declared_features::needed_to_resize;
 use skep_object::pod::amounts::{Part, add, amounts, spec_amounts};
 use skep_object::{Object, Quantity, Status, StatusCause};
 use skep_registry::hooks::{Operation, WriteRequest};
-use skep_views::{Text, View as _, views};
-
-views! {
-    struct Node: View {
-        status: NodeStatus = "status",
-    }
-
-    struct NodeStatus {
-        declared_features: Box<[Text]> = "declaredFeatures",
-        allocatable: Value = "allocatable",
-    }
-}
+use skep_views::{NodeDetails, View as _};
 
 /// The node of the pod that a write resizes; none if the write is no resize, or the pod has no node yet.
 pub(crate) fn node<'a>(request: &WriteRequest<'_>, new: &'a Value, old: Option<&Object>) -> Option<&'a str> {
@@ -37,7 +26,7 @@ pub(crate) fn check_features(
 ) -> Result<(), Status> {
     let (Some(old), Some(node)) = (old, node) else { return Ok(()) };
     let (name, old) = (&*node.meta().name, old.value());
-    let declared = Node::decode(node).status.declared_features;
+    let declared = NodeDetails::decode(node).status.declared_features;
     let mut missing = needed_to_resize(&new["spec"], &old["spec"]);
     missing.retain(|feature| !declared.iter().any(|one| one == *feature));
     if missing.is_empty() {
@@ -53,7 +42,7 @@ pub(crate) fn check(request: &WriteRequest<'_>, pod: &Value, node: Option<&Objec
     let Some(node) = node else {
         return Err(forbidden(request, format!("node {:?} not found", text(pod, "/spec/nodeName"))));
     };
-    let allocatable = amounts(Some(&Node::decode(node).status.allocatable));
+    let allocatable = amounts(Some(&NodeDetails::decode(node).status.allocatable));
     let mut requests = spec_amounts(pod, Part::Requests);
     add(&mut requests, &amounts(at(pod, "/spec/overhead")));
     let excess = |resource: &str, unit: fn(&Quantity) -> i64| {

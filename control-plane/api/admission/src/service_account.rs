@@ -6,7 +6,9 @@ use serde_json::{Value, json};
 use skep_object::pod::refs;
 use skep_object::{Object, Status};
 use skep_registry::hooks::{Operation, WriteRequest};
-use skep_views::{FromTree as _, Present, Text, View as _, views};
+use skep_views::accounts::ServiceAccount;
+use skep_views::pod_details::Container;
+use skep_views::{FromTree as _, PodDetails, Reference, View as _};
 
 /// The default account.
 pub(crate) const DEFAULT: &str = "default";
@@ -16,61 +18,6 @@ const MOUNT_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 const VOLUME: &str = "kube-api-access-";
 /// Requested lifetime of the projected token, in seconds.
 const TOKEN_SECONDS: i64 = 3607;
-
-views! {
-    /// The part of a ServiceAccount that affects its pods.
-    struct Account: View {
-        /// Whether pods may only use the Secrets that the account lists.
-        enforces: Text = "metadata" / "annotations" / "kubernetes.io/enforce-mountable-secrets",
-        automount_service_account_token: Option<bool> = "automountServiceAccountToken",
-        image_pull_secrets: Box<[Secret]> = "imagePullSecrets",
-        secrets: Box<[Secret]> = "secrets",
-    }
-
-    struct Secret {
-        name: Text = "name",
-    }
-
-    /// Where a pod refers to Secrets and tokens. It is decoded only for mirror pods, and for accounts that limit Secrets.
-    struct Pod {
-        spec: PodSpec = "spec",
-    }
-
-    struct PodSpec {
-        volumes: Box<[Volume]> = "volumes",
-        image_pull_secrets: Box<[Secret]> = "imagePullSecrets",
-        containers: Box<[Container]> = "containers",
-        init_containers: Box<[Container]> = "initContainers",
-        ephemeral_containers: Box<[Container]> = "ephemeralContainers",
-    }
-
-    struct Volume {
-        secret: Option<SecretVolume> = "secret",
-        sources: Box<[Projection]> = "projected" / "sources",
-    }
-
-    struct SecretVolume {
-        name: Text = "secretName",
-    }
-
-    struct Projection {
-        token: Option<Present> = "serviceAccountToken",
-    }
-
-    struct Container {
-        name: Text = "name",
-        env: Box<[Variable]> = "env",
-        env_from: Box<[Variables]> = "envFrom",
-    }
-
-    struct Variable {
-        secret: Text = "valueFrom" / "secretKeyRef" / "name",
-    }
-
-    struct Variables {
-        secret: Text = "secretRef" / "name",
-    }
-}
 
 /// Whether a write creates a pod or adds containers to it.
 pub(crate) fn applies_to(request: &WriteRequest<'_>) -> bool {
@@ -107,14 +54,14 @@ pub(crate) fn admit(
     // Deprecated alias of the field.
     spec["serviceAccount"] = name.as_str().into();
     let flag = spec.get("automountServiceAccountToken").and_then(Value::as_bool);
-    if flag.or(account.automount_service_account_token).unwrap_or(true) {
+    if flag.or(account.mounts_token).unwrap_or(true) {
         mount(spec, random);
     }
     let secrets = &account.image_pull_secrets;
     if list(spec, "/imagePullSecrets").is_empty() && !secrets.is_empty() {
         spec["imagePullSecrets"] = secrets.iter().map(|secret| json!({"name": secret.name})).collect();
     }
-    refuse(request, &name, account.unlisted_secret(pod))
+    refuse(request, &name, unlisted_secret(&account, pod))
 }
 
 /// Checks a new pod, or the ephemeral containers that are added to one, when no webhook can change them any more.
@@ -131,16 +78,20 @@ pub(crate) fn check(request: &WriteRequest<'_>, pod: &Value, account: Option<&Ob
     }
     let account = read(request, name, account)?;
     let reference = if is_new {
-        account.unlisted_secret(pod)
-    } else if account.limits_secrets() {
-        account.unlisted_variable(&Pod::from_tree(pod).spec.ephemeral_containers, "ephemeral container")
+        unlisted_secret(&account, pod)
+    } else if limits_secrets(&account) {
+        unlisted_variable(
+            &account,
+            &PodDetails::from_tree(pod).spec.ephemeral_containers,
+            "ephemeral container",
+        )
     } else {
         None
     };
     refuse(request, name, reference)
 }
 
-fn read(request: &WriteRequest<'_>, name: &str, account: Option<&Object>) -> Result<Account, Status> {
+fn read(request: &WriteRequest<'_>, name: &str, account: Option<&Object>) -> Result<ServiceAccount, Status> {
     let missing = || {
         let why = format!(
             "error looking up service account {}/{name}: serviceaccount {name:?} not found",
@@ -148,7 +99,7 @@ fn read(request: &WriteRequest<'_>, name: &str, account: Option<&Object>) -> Res
         );
         forbidden(request, why)
     };
-    account.map(Account::decode).ok_or_else(missing)
+    account.map(ServiceAccount::decode).ok_or_else(missing)
 }
 
 /// Rejects a pod that refers to a Secret which its account does not list.
@@ -158,45 +109,44 @@ fn refuse(request: &WriteRequest<'_>, account: &str, reference: Option<String>) 
     Err(forbidden(request, why))
 }
 
-impl Account {
-    /// Whether pods may only use the Secrets that the account lists. Go parses these values as true.
-    fn limits_secrets(&self) -> bool {
-        matches!(&*self.enforces, "1" | "t" | "T" | "true" | "TRUE" | "True")
-    }
-
-    /// A reference to a Secret that the pod may not use. As upstream, only volumes of the type `secret`, variables and credentials
-    /// for registries are checked.
-    fn unlisted_secret(&self, pod: &Value) -> Option<String> {
-        if !self.limits_secrets() {
-            return None;
-        }
-        let spec = Pod::from_tree(pod).spec;
-        let mut volumes = spec.volumes.iter().filter_map(|volume| Some(&volume.secret.as_ref()?.name));
-        let volume = volumes.find(|name| !name.is_empty() && !is_listed(&self.secrets, name));
-        let mut pulls = spec.image_pull_secrets.iter().map(|secret| &secret.name);
-        volume
-            .map(|name| format!("volume with secret.secretName={name:?}"))
-            .or_else(|| self.unlisted_variable(&spec.init_containers, "init container"))
-            .or_else(|| self.unlisted_variable(&spec.containers, "container"))
-            .or_else(|| {
-                let name = pulls.find(|name| !is_listed(&self.image_pull_secrets, name))?;
-                Some(format!("imagePullSecret {name:?}"))
-            })
-    }
-
-    /// The same for the variables of the containers in a list.
-    fn unlisted_variable(&self, containers: &[Container], kind: &str) -> Option<String> {
-        containers.iter().find_map(|container| {
-            let single = container.env.iter().map(|one| &one.secret);
-            let all = container.env_from.iter().map(|one| &one.secret);
-            let mut names = single.chain(all).filter(|name| !name.is_empty());
-            let name = names.find(|name| !is_listed(&self.secrets, name))?;
-            Some(format!("{kind} {} with variables of Secret {name:?}", container.name))
-        })
-    }
+/// Whether pods may only use the Secrets that the account lists. Go parses these values as true.
+fn limits_secrets(account: &ServiceAccount) -> bool {
+    let enforces = account.metadata.annotations.get("kubernetes.io/enforce-mountable-secrets");
+    matches!(enforces, Some("1" | "t" | "T" | "true" | "TRUE" | "True"))
 }
 
-fn is_listed(secrets: &[Secret], name: &str) -> bool {
+/// A reference to a Secret that the pod may not use. As upstream, only volumes of the type `secret`, variables and credentials
+/// for registries are checked.
+fn unlisted_secret(account: &ServiceAccount, pod: &Value) -> Option<String> {
+    if !limits_secrets(account) {
+        return None;
+    }
+    let spec = PodDetails::from_tree(pod).spec;
+    let mut volumes = spec.volumes.iter().filter_map(|volume| Some(&volume.secret.as_ref()?.name));
+    let volume = volumes.find(|name| !name.is_empty() && !is_listed(&account.secrets, name));
+    let mut pulls = spec.image_pull_secrets.iter().map(|secret| &secret.name);
+    volume
+        .map(|name| format!("volume with secret.secretName={name:?}"))
+        .or_else(|| unlisted_variable(account, &spec.init_containers, "init container"))
+        .or_else(|| unlisted_variable(account, &spec.containers, "container"))
+        .or_else(|| {
+            let name = pulls.find(|name| !is_listed(&account.image_pull_secrets, name))?;
+            Some(format!("imagePullSecret {name:?}"))
+        })
+}
+
+/// The same for the variables of the containers in a list.
+fn unlisted_variable(account: &ServiceAccount, containers: &[Container], kind: &str) -> Option<String> {
+    containers.iter().find_map(|container| {
+        let single = container.env.iter().map(|one| &one.secret);
+        let all = container.env_from.iter().map(|one| &one.secret);
+        let mut names = single.chain(all).filter(|name| !name.is_empty());
+        let name = names.find(|name| !is_listed(&account.secrets, name))?;
+        Some(format!("{kind} {} with variables of Secret {name:?}", container.name))
+    })
+}
+
+fn is_listed(secrets: &[Reference], name: &str) -> bool {
     secrets.iter().any(|secret| secret.name == name)
 }
 
@@ -204,11 +154,11 @@ fn check_mirror(request: &WriteRequest<'_>, pod: &Value) -> Result<(), Status> {
     if !text(pod, "/spec/serviceAccountName").is_empty() {
         return Err(forbidden(request, "a mirror pod may not reference service accounts"));
     }
-    let volumes = Pod::from_tree(pod).spec.volumes;
+    let volumes = PodDetails::from_tree(pod).spec.volumes;
     if refs::secrets(pod).next().is_some() || volumes.iter().any(|volume| volume.secret.is_some()) {
         return Err(forbidden(request, "a mirror pod may not reference secrets"));
     }
-    let mut sources = volumes.iter().flat_map(|volume| volume.sources.iter());
+    let mut sources = volumes.iter().flat_map(|volume| volume.projections.iter());
     if sources.any(|source| source.token.is_some()) {
         return Err(forbidden(request, "a mirror pod may not use ServiceAccountToken volume projections"));
     }

@@ -6,17 +6,11 @@ use skep_object::classes::newest_marked;
 use skep_object::volume::{DEFAULT_STORAGE_CLASS, class_of, names_class};
 use skep_object::{Object, Quantity, Status, well_known};
 use skep_registry::hooks::{Operation, WriteRequest};
-use skep_views::{FromTree as _, PersistentVolumeClaim, View as _, VolumePhase, views};
+use skep_views::{FromTree as _, PersistentVolumeClaim, StorageClass, View as _, VolumePhase};
 use std::sync::Arc;
 
 /// API group of storage classes.
 pub(crate) const GROUP: &str = "storage.k8s.io";
-
-views! {
-    struct StorageClass: View {
-        allows_expansion: bool = "allowVolumeExpansion",
-    }
-}
 
 /// Whether the write creates a claim without a class; the empty class counts as one.
 pub(crate) fn needs_default_class(request: &WriteRequest<'_>, claim: &Value) -> bool {
@@ -68,7 +62,7 @@ pub(crate) fn check_expansion(
     class: Option<&Object>,
 ) -> Result<(), Status> {
     let bound = old.is_some_and(|old| PersistentVolumeClaim::decode(old).status.phase == VolumePhase::Bound);
-    let allowed = class.is_some_and(|class| StorageClass::decode(class).allows_expansion);
+    let allowed = class.is_some_and(|class| StorageClass::decode(class).allows_growth == Some(true));
     let why = match (bound, allowed) {
         (false, _) => "Only bound persistent volume claims can be expanded",
         (true, false) => {

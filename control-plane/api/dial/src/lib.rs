@@ -17,8 +17,7 @@ pub(crate) use service::Endpoint;
 pub use service::Services;
 use target::authority;
 pub use target::{
-    DialledNode, NodeEndpoints, ProxyName, Security, Target, agent, backend_failure, may_be_dialled, node,
-    pod, unreachable,
+    ProxyName, Security, Target, agent, backend_failure, may_be_dialled, node, pod, unreachable,
 };
 
 use bytes::Bytes;

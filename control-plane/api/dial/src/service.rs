@@ -1,11 +1,11 @@
 //! Resolves a Service to one of its endpoints, for proxies and webhooks.
 
-use super::target::{DialledNode, ProxyName, Security, Target, relay};
+use super::target::{ProxyName, Security, Target, relay};
 use skep_object::well_known::SERVICE_NAME;
 use skep_object::{GroupResource, Object, Status};
 use skep_registry::cache::Caches;
 use skep_views::service::Port;
-use skep_views::{EndpointSlice, PodDetails, Service, Text, View as _};
+use skep_views::{EndpointSlice, NodeDetails, PodDetails, Service, Text, View as _};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -178,7 +178,7 @@ impl Services {
     /// The agent that relays connections to a pod.
     pub fn agent_of(&self, pod: &PodDetails) -> Option<Box<Target>> {
         let node = self.caches.peek(&GroupResource::new("", "nodes"), "", &pod.spec.node_name)?;
-        relay(pod, &DialledNode::decode(&node))
+        relay(pod, &NodeDetails::decode(&node))
     }
 
     /// Whether a backend's address really belongs to its pod. Users who may write EndpointSlices must not be able to redirect

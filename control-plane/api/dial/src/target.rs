@@ -1,23 +1,8 @@
 //! Computes the address and protocol for requests to a pod, a node or a Service endpoint.
 
 use skep_object::{Reason, Status};
-use skep_views::node::NodeAddress;
-use skep_views::{PodDetails, Text, views};
+use skep_views::{NodeDetails, PodDetails};
 use std::net::IpAddr;
-
-views! {
-    /// A node, as far as connections to it need.
-    pub struct DialledNode: View {
-        name: Text = "metadata" / "name",
-        status: NodeEndpoints = "status",
-    }
-
-    /// Where a node listens.
-    pub struct NodeEndpoints {
-        addresses: Box<[NodeAddress]> = "addresses",
-        agent_port: u16 = "daemonEndpoints" / "kubeletEndpoint" / "Port",
-    }
-}
 
 /// Transport security of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -166,26 +151,26 @@ pub fn pod(pod: &PodDetails, requested: &ProxyName<'_>) -> Result<Target, Status
 }
 
 /// The target of a node's agent; its internal address is preferred.
-pub fn agent(node: &DialledNode) -> Result<Target, Status> {
+pub fn agent(node: &NodeDetails) -> Result<Target, Status> {
     let of = |kind: &str| {
         let found = node.status.addresses.iter().find(|a| a.kind == kind);
         found.map(|a| a.address.as_str()).filter(|a| !a.is_empty())
     };
-    let name = node.name.as_str();
+    let name = node.metadata.name.as_str();
     let host = ["InternalIP", "ExternalIP", "Hostname"].into_iter().find_map(of).ok_or_else(|| {
         Status::internal(format!("no preferred addresses found; node {name:?} has not reported any"))
     })?;
-    let port = Some(node.status.agent_port).filter(|port| *port > 0).unwrap_or(AGENT_PORT);
+    let port = node.status.agent_port.filter(|port| *port > 0).unwrap_or(AGENT_PORT);
     Ok(Target { host: host.to_owned(), port, security: Security::Agent(name.to_owned()), relay: None })
 }
 
 /// The agent that relays to a pod, given its node; none for host-network pods, which are routable.
-pub(crate) fn relay(pod: &PodDetails, node: &DialledNode) -> Option<Box<Target>> {
+pub(crate) fn relay(pod: &PodDetails, node: &NodeDetails) -> Option<Box<Target>> {
     if pod.spec.host_network { None } else { agent(node).ok().map(Box::new) }
 }
 
 /// The target of a node: its agent by default or for the agent's port, otherwise the given port.
-pub fn node(node: &DialledNode, requested: &ProxyName<'_>) -> Result<Target, Status> {
+pub fn node(node: &NodeDetails, requested: &ProxyName<'_>) -> Result<Target, Status> {
     let agent = agent(node)?;
     if requested.port.is_empty() || requested.port == agent.port.to_string() {
         return Ok(agent);
@@ -270,7 +255,7 @@ mod tests {
         let it = json!({"metadata": {"name": "n"}, "status": {
             "addresses": [{"type": "Hostname", "address": "h"}, {"type": "InternalIP", "address": "10.0.0.1"}],
             "daemonEndpoints": {"kubeletEndpoint": {"Port": 10351}}}});
-        let it = DialledNode::from_tree(&it);
+        let it = NodeDetails::from_tree(&it);
         let to = |id: &str| {
             let target = node(&it, &ProxyName::parse(id, "node").unwrap()).unwrap();
             (target.authority(), target.security)
@@ -280,11 +265,11 @@ mod tests {
         assert_eq!(to("n:9100"), ("10.0.0.1:9100".into(), Security::Node { secure: false }));
         assert_eq!(to("https:n:9100"), ("10.0.0.1:9100".into(), Security::Node { secure: true }));
         let host = json!({"status": {"addresses": [{"type": "Hostname", "address": "h"}]}});
-        assert_eq!(agent(&DialledNode::from_tree(&host)).unwrap().authority(), "h:10250");
+        assert_eq!(agent(&NodeDetails::from_tree(&host)).unwrap().authority(), "h:10250");
         let pod = |on_host: bool| PodDetails::from_tree(&json!({"spec": {"hostNetwork": on_host}}));
         assert_eq!(relay(&pod(false), &it), agent(&it).ok().map(Box::new));
         assert_eq!(relay(&pod(true), &it), None);
-        assert_eq!(agent(&DialledNode::default()).unwrap_err().code, 500);
+        assert_eq!(agent(&NodeDetails::default()).unwrap_err().code, 500);
     }
 
     #[test]

@@ -13,7 +13,8 @@ use serde_json::Value;
 use skep_object::Status;
 use skep_pki::tls::{self, Configurations};
 use skep_registry::hooks::{Body, full};
-use skep_views::{FromTree as _, views};
+use skep_views::FromTree as _;
+use skep_views::webhooks::{ClientConfig, ServiceReference};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -131,21 +132,6 @@ pub struct Target {
 enum Address {
     Url(Uri),
     Service { namespace: String, name: String, port: u16, path: String },
-}
-
-views! {
-    struct ClientConfig {
-        bundle: String = "caBundle",
-        service: Option<ServiceReference> = "service",
-        url: String = "url",
-    }
-
-    struct ServiceReference {
-        namespace: String = "namespace",
-        name: String = "name",
-        port: Option<u64> = "port",
-        path: String = "path",
-    }
 }
 
 impl Target {

@@ -1,6 +1,5 @@
 //! The addresses at which the cluster reaches a node.
 
-use serde_json::Value;
 use std::net::IpAddr;
 
 /// Of a Node's addresses, each with its type: the internal ones, or else the external ones. A cloud reports only those for a machine
@@ -10,13 +9,6 @@ pub fn in_cluster<'a>(all: impl Iterator<Item = (&'a str, &'a str)> + Clone) -> 
         all.clone().filter(|(kind, _)| *kind == wanted).filter_map(|(_, text)| text.parse().ok()).collect()
     };
     Some(of_type("InternalIP")).filter(|found| !found.is_empty()).unwrap_or_else(|| of_type("ExternalIP"))
-}
-
-/// [`in_cluster`] for a Node object.
-#[must_use]
-pub fn of(node: &Value) -> Vec<IpAddr> {
-    let all = node["status"]["addresses"].as_array().into_iter().flatten();
-    in_cluster(all.filter_map(|one| Some((one["type"].as_str()?, one["address"].as_str()?))))
 }
 
 #[cfg(test)]

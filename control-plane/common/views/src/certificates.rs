@@ -1,6 +1,6 @@
 //! CertificateSigningRequests.
 
-use crate::{Condition, ObjectMeta, Text};
+use crate::{ConditionDetails, ObjectMeta, Text};
 
 views! {
     /// A CertificateSigningRequest.
@@ -23,7 +23,7 @@ views! {
 
     /// The decision about a request, and its result.
     pub struct SigningStatus {
-        conditions: Box<[Condition]> = "conditions",
+        conditions: Box<[ConditionDetails]> = "conditions",
         /// PEM in base64.
         certificate: Text = "certificate",
     }

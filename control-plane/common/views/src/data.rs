@@ -15,5 +15,7 @@ views! {
     pub struct ConfigMap: View {
         metadata: ObjectMeta = "metadata",
         data: TextMap = "data",
+        /// The values are in base64.
+        binary_data: TextMap = "binaryData",
     }
 }

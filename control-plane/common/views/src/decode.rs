@@ -2,7 +2,6 @@
 //!
 //! Serde's derived decoders fail on `null` and on a wrong type. One such field would hide the whole object from all controllers.
 
-use crate::Text;
 use jiff::Timestamp;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{DeserializeSeed, Error, IgnoredAny, MapAccess, SeqAccess, Unexpected, Visitor};
@@ -10,7 +9,6 @@ use serde::{Deserialize, Deserializer};
 use serde_json::{Number, Value};
 use skep_object::{Object, Quantity};
 use std::borrow::Cow;
-use std::collections::BTreeMap;
 use std::fmt;
 use std::marker::PhantomData;
 use std::net::IpAddr;
@@ -254,17 +252,6 @@ integers!(i64, i32, u64, u32, u16);
 impl Field for IpAddr {
     fn from_text(text: &str) -> Option<Self> {
         text.parse().ok()
-    }
-}
-
-/// The entries whose values are of the right type.
-impl<T: Field> Field for BTreeMap<Text, T> {
-    fn from_map<'de, A: MapAccess<'de>>(mut map: A, mode: Mode) -> Result<Option<Self>, A::Error> {
-        let mut all = BTreeMap::new();
-        while let Some(Key(key)) = map.next_key()? {
-            all.extend(map.next_value_seed(mode.at(&[]))?.map(|value| (Text::from(&*key), value)));
-        }
-        Ok(Some(all))
     }
 }
 

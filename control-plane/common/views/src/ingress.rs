@@ -1,6 +1,6 @@
 //! Ingresses and their classes.
 
-use crate::{ObjectMeta, Text};
+use crate::{ObjectMeta, Present, Text};
 
 views! {
     /// An Ingress.
@@ -57,6 +57,15 @@ views! {
     /// An IngressClass.
     pub struct IngressClass: View {
         metadata: ObjectMeta = "metadata",
-        controller: Text = "spec" / "controller",
+        spec: ClassSpec = "spec",
+    }
+
+    /// The spec of an IngressClass or a GatewayClass.
+    pub struct ClassSpec {
+        ingress_controller: Text = "controller",
+        ingress_parameters: Option<Present> = "parameters",
+        gateway_controller: Text = "controllerName",
+        /// Only for GatewayClasses.
+        parameters: Option<Present> = "parametersRef",
     }
 }

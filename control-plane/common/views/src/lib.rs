@@ -8,7 +8,8 @@
 //!
 //! With [`View::of`], a version of an object is decoded once, and the result is shared within the process. The view then lives as long
 //! as its version, so every field costs memory for every object. Large fields that are rarely needed get a view of their own, such as
-//! [`PodTolerations`]. The programs of a node have little memory, and keep no views.
+//! [`PodTolerations`], and readers that keep nothing use a detailed view, such as [`PodDetails`]. The programs of a node have little
+//! memory, and keep no views.
 //!
 //! A kind that several crates read has its view here. A crate that alone reads a kind, or a file or answer in JSON, declares that view
 //! beside its reader with [`views!`].
@@ -16,14 +17,17 @@
 #[macro_use]
 mod macros;
 
+pub mod accounts;
 pub mod certificates;
 pub mod collections;
 mod condition;
 pub mod data;
 pub mod decode;
 pub mod devices;
+pub mod discovery;
 pub mod endpoints;
 mod event;
+pub mod extensions;
 pub mod ingress;
 mod metadata;
 pub mod node;
@@ -37,23 +41,25 @@ pub mod storage;
 mod tests;
 mod text;
 pub mod volume_details;
+pub mod webhooks;
 pub mod workload;
 
-pub use condition::{Condition, ConditionStatus};
+pub use condition::{Condition, ConditionDetails, ConditionStatus};
 pub use data::{ConfigMap, Secret};
 pub use decode::Present;
 pub use devices::DeviceTaintRule;
 pub use endpoints::{EndpointSlice, SliceObject};
 pub use event::Event;
-pub use metadata::{Annotations, Header, Metadata, ObjectMeta, Reference};
+pub use metadata::{Annotations, FieldManagers, Header, Metadata, ObjectMeta, Reference};
 pub use node::{Lease, Node, NodeObject};
 pub use node_details::NodeDetails;
 pub use pod::{Availability, Pod, PodObject, PodPhase, PodTolerations};
 pub use pod_details::PodDetails;
+pub use raw::WithTree;
 use serde::de::{DeserializeOwned, DeserializeSeed as _};
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
-pub use service::{Service, ServiceObject};
+pub use service::{Service, ServiceDetails, ServiceObject};
 use skep_object::{Meta, Object, ObjectError};
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;

@@ -20,6 +20,8 @@ views! {
         name: Text = "name",
         namespace: Text = "namespace",
         uid: Text = "uid",
+        /// Empty after [`View::decode`](crate::View::decode) and `Object::read`, since the body of an object has none. Decode
+        /// `Object::value` instead, or use `Object::revision`.
         resource_version: Text = "resourceVersion",
         generation: Option<i64> = "generation",
         creation_timestamp: Option<Timestamp> = "creationTimestamp",
@@ -46,6 +48,31 @@ views! {
         uid: Text = "uid",
         /// Only for owners.
         controller: bool = "controller",
+        /// Only for owners.
+        blocks_deletion: bool = "blockOwnerDeletion",
+        /// Only for the users of a ResourceClaim.
+        api_group: Text = "apiGroup",
+        /// Only for the users of a ResourceClaim.
+        resource: Text = "resource",
+    }
+
+    /// Who has written which fields of an object.
+    pub struct FieldManagers: View {
+        all: Box<[FieldManager]> = "metadata" / "managedFields",
+    }
+
+    /// An entry of `managedFields`.
+    pub struct FieldManager {
+        name: Text = "manager",
+        time: Option<Timestamp> = "time",
+        fields: Value = "fieldsV1",
+    }
+}
+
+impl FieldManagers {
+    /// The managers of the field at a path of keys, such as `["f:spec", "f:replicas"]`.
+    pub fn of_field(&self, path: &[&str]) -> impl Iterator<Item = &FieldManager> {
+        self.all.iter().filter(move |one| path.iter().fold(&one.fields, |at, key| &at[key]).is_object())
     }
 }
 

@@ -1,7 +1,7 @@
 //! Nodes and their leases.
 
 use crate::decode::{Field, Mode, elements};
-use crate::{ConditionStatus, Decoded, Metadata, Text};
+use crate::{ConditionStatus, Decoded, Metadata, Present, Text};
 use serde::de::{MapAccess, SeqAccess};
 use serde_json::Value;
 use skep_object::node_addresses;
@@ -29,6 +29,8 @@ views! {
         pod_cidrs: Box<[Text]> = "podCIDRs",
         taints: Box<[Taint]> = "taints",
         unschedulable: bool = "unschedulable",
+        provider_id: Text = "providerID",
+        config_source: Option<Present> = "configSource",
     }
 
     /// The status of a node.
@@ -63,6 +65,11 @@ views! {
     pub struct Lease: View {
         /// By the holder's clock, so only its changes matter.
         renew_time: Option<Text> = "spec" / "renewTime",
+    }
+
+    /// An object of any kind that belongs to a node, such as a pod or a ResourceSlice.
+    pub struct OfNode: View {
+        node_name: Text = "spec" / "nodeName",
     }
 }
 

@@ -54,6 +54,9 @@ views! {
         name: Text = "name",
         container_port: u16 = "containerPort",
         protocol: Text = "protocol",
+        /// 0 for none.
+        host_port: u16 = "hostPort",
+        host_ip: Text = "hostIP",
     }
 
     /// The affinity of a pod, as far as it names nodes.

@@ -1,8 +1,10 @@
 //! Pods with the fields that [`Pod`](crate::Pod) leaves out to save memory, for readers that keep no view.
 
+use crate::accounts::WantedToken;
 use crate::pod::{ContainerPort, PodIp};
-use crate::{Condition, ConditionStatus, ObjectMeta, PodPhase, Present, Text, TextMap};
+use crate::{Condition, ConditionStatus, ObjectMeta, PodPhase, Present, Reference, Text, TextMap};
 use jiff::Timestamp;
+use serde_json::Value;
 
 views! {
     /// A pod, or the template of one.
@@ -21,23 +23,70 @@ views! {
         init_containers: Box<[Container]> = "initContainers",
         restart_policy: Text = "restartPolicy",
         volumes: Box<[Volume]> = "volumes",
+        ephemeral_containers: Box<[Container]> = "ephemeralContainers",
+        image_pull_secrets: Box<[Reference]> = "imagePullSecrets",
+        runtime_class_name: Option<Text> = "runtimeClassName",
+        selinux: Option<Present> = "securityContext" / "seLinuxOptions",
     }
 
     /// A volume of a pod.
     pub struct Volume {
         name: Text = "name",
         claim_name: Option<Text> = "persistentVolumeClaim" / "claimName",
-        ephemeral: Option<Present> = "ephemeral",
+        ephemeral: Option<Ephemeral> = "ephemeral",
         host_path: Option<Text> = "hostPath" / "path",
+        csi_driver: Text = "csi" / "driver",
+        secret: Option<SecretVolume> = "secret",
+        projections: Box<[Projection]> = "projected" / "sources",
     }
 
-    /// A container or init container.
+    /// The source of an ephemeral volume.
+    pub struct Ephemeral {
+        template: Option<Value> = "volumeClaimTemplate",
+    }
+
+    /// The source of a volume with a Secret.
+    pub struct SecretVolume {
+        name: Text = "secretName",
+    }
+
+    /// A source of a projected volume.
+    pub struct Projection {
+        token: Option<WantedToken> = "serviceAccountToken",
+        signer: Option<Text> = "podCertificate" / "signerName",
+    }
+
+    /// A container of any type.
     pub struct Container {
         name: Text = "name",
         image: Text = "image",
         ports: Box<[ContainerPort]> = "ports",
-        limits: TextMap = "resources" / "limits",
+        resources: Resources = "resources",
         restart_policy: Text = "restartPolicy",
+        command: Box<[String]> = "command",
+        args: Box<[String]> = "args",
+        env: Box<[Variable]> = "env",
+        env_from: Box<[Variables]> = "envFrom",
+        selinux: Option<Present> = "securityContext" / "seLinuxOptions",
+    }
+
+    /// The resources of a container.
+    pub struct Resources {
+        limits: TextMap = "limits",
+        claims: Box<[Present]> = "claims",
+    }
+
+    /// A variable of a container.
+    pub struct Variable {
+        name: Text = "name",
+        /// Empty if it comes from another object.
+        value: Text = "value",
+        secret: Text = "valueFrom" / "secretKeyRef" / "name",
+    }
+
+    /// An object whose keys all become variables.
+    pub struct Variables {
+        secret: Text = "secretRef" / "name",
     }
 
     /// The status of a pod.
@@ -48,6 +97,7 @@ views! {
         conditions: Box<[Condition]> = "conditions",
         pod_ip: Text = "podIP",
         pod_ips: Box<[PodIp]> = "podIPs",
+        host_ip: Text = "hostIP",
         host_ips: Box<[PodIp]> = "hostIPs",
         start_time: Option<Timestamp> = "startTime",
         init_container_statuses: Box<[ContainerStatus]> = "initContainerStatuses",

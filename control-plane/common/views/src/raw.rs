@@ -1,14 +1,16 @@
-//! Fields for readers that must tell an invalid value from a missing one. In a network policy, a missing field allows everything.
+//! Fields that keep what other fields lose: unknown keys, or the difference between an invalid value and a missing one. In a network
+//! policy, a missing field allows everything.
 
+use crate::FromTree;
 use crate::decode::{Field, Mode};
-use serde::Deserialize;
 use serde::de::value::SeqAccessDeserializer;
 use serde::de::{MapAccess, SeqAccess};
+use serde::{Deserialize, Serialize};
 use serde_json::{Number, Value};
 use std::ops::Deref;
 
 /// A JSON value of any type, which its reader checks and may quote; `null` if it is missing.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Raw(pub Value);
 
 impl Deref for Raw {
@@ -38,6 +40,36 @@ impl Field for Raw {
 
     fn from_map<'de, A: MapAccess<'de>>(map: A, mode: Mode) -> Result<Option<Self>, A::Error> {
         Ok(Value::from_map(map, mode)?.map(Raw))
+    }
+}
+
+/// A view together with its tree, which also has the fields that the view does not know. An edit of the tree does not change the view.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[serde(transparent)]
+pub struct WithTree<V> {
+    /// The tree, which is what is serialized.
+    pub tree: Value,
+    #[serde(skip)]
+    view: V,
+}
+
+impl<V: FromTree> From<Value> for WithTree<V> {
+    fn from(tree: Value) -> Self {
+        WithTree { view: V::from_tree(&tree), tree }
+    }
+}
+
+impl<V> Deref for WithTree<V> {
+    type Target = V;
+
+    fn deref(&self) -> &V {
+        &self.view
+    }
+}
+
+impl<V: FromTree> Field for WithTree<V> {
+    fn from_map<'de, A: MapAccess<'de>>(map: A, mode: Mode) -> Result<Option<Self>, A::Error> {
+        Ok(Value::from_map(map, mode)?.map(Self::from))
     }
 }
 

@@ -1,7 +1,7 @@
-//! Services.
+//! Services, and the ranges of their addresses.
 
 use crate::decode::Field;
-use crate::{Decoded, Metadata, Text, TextMap};
+use crate::{Condition, Decoded, Metadata, ObjectMeta, Text, TextMap};
 use skep_object::LabelSelector;
 use skep_object::selector::Requirement;
 use std::collections::BTreeMap;
@@ -17,6 +17,13 @@ views! {
         ingress: Box<[Ingress]> = "status" / "loadBalancer" / "ingress",
     }
 
+    /// A Service with all its metadata, for readers that keep no view.
+    pub struct ServiceDetails: View {
+        metadata: ObjectMeta = "metadata",
+        spec: ServiceSpec = "spec",
+        ingress: Box<[Ingress]> = "status" / "loadBalancer" / "ingress",
+    }
+
     /// The spec of a Service.
     pub struct ServiceSpec {
         kind: Text = "type",
@@ -25,10 +32,13 @@ views! {
         cluster_ip: Text = "clusterIP",
         cluster_ips: Box<[Text]> = "clusterIPs",
         ip_families: Box<[Text]> = "ipFamilies",
+        ip_family_policy: Text = "ipFamilyPolicy",
         publish_not_ready_addresses: bool = "publishNotReadyAddresses",
         traffic_distribution: Option<Text> = "trafficDistribution",
         external_name: Text = "externalName",
         external_ips: Box<[Text]> = "externalIPs",
+        class: Option<Text> = "loadBalancerClass",
+        load_balancer_ip: Text = "loadBalancerIP",
         source_ranges: Box<[Text]> = "loadBalancerSourceRanges",
         health_check_node_port: Option<i32> = "healthCheckNodePort",
         internal_traffic_policy: TrafficPolicy = "internalTrafficPolicy",
@@ -56,6 +66,14 @@ views! {
     pub struct Ingress {
         ip: Text = "ip",
         ip_mode: Option<Text> = "ipMode",
+        hostname: Option<Text> = "hostname",
+    }
+
+    /// A ServiceCIDR.
+    pub struct ServiceCidr: View {
+        metadata: ObjectMeta = "metadata",
+        cidrs: Box<[Text]> = "spec" / "cidrs",
+        conditions: Box<[Condition]> = "status" / "conditions",
     }
 }
 
@@ -67,6 +85,13 @@ strings! {
 strings! {
     /// What keeps the connections of a client at one endpoint.
     pub enum SessionAffinity { ClientIP }
+}
+
+impl ServiceCidr {
+    /// Its ranges, as they are written.
+    pub fn cidrs(&self) -> impl Iterator<Item = &str> {
+        self.cidrs.iter().map(Text::as_str)
+    }
 }
 
 impl Port {
@@ -133,20 +158,19 @@ impl Field for TargetPort {
 impl Service {
     /// Whether the controllers manage the Service's endpoints by its selector.
     pub fn selects_pods(&self) -> bool {
-        self.spec.selector.as_ref().is_some_and(|labels| !labels.is_empty())
-            && self.spec.kind != "ExternalName"
+        self.spec.has_selector() && self.spec.kind != "ExternalName"
     }
 
     /// Whether a pod with these labels belongs to the Service's endpoints.
     pub fn selects(&self, labels: &BTreeMap<Box<str>, Box<str>>) -> bool {
         let has_label = |(key, value): (&str, &str)| labels.get(key).is_some_and(|label| **label == *value);
-        self.selects_pods() && self.spec.selector.iter().flat_map(TextMap::iter).all(has_label)
+        self.selects_pods() && self.spec.selector_labels().all(has_label)
     }
 
     /// `spec.selector`; it matches everything if the field is missing or empty.
     pub fn label_selector(&self) -> LabelSelector {
         let equal = |(key, value): (&str, &str)| Requirement::In(key.to_owned(), vec![value.to_owned()]);
-        LabelSelector(self.spec.selector.iter().flat_map(TextMap::iter).map(equal).collect())
+        LabelSelector(self.spec.selector_labels().map(equal).collect())
     }
 
     /// The first IP family, or else that of the cluster IP.

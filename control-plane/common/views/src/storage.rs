@@ -1,6 +1,9 @@
 //! PersistentVolumes, their claims, classes, drivers and attachments.
 
-use crate::{Decoded, Metadata, Text};
+use crate::accounts::WantedToken;
+use crate::pod::FieldRequirement;
+use crate::{Decoded, Metadata, Text, TextMap};
+use serde_json::Value;
 use skep_object::Quantity;
 use skep_object::volume::CLASS_ANNOTATION;
 
@@ -74,8 +77,29 @@ views! {
 
     /// A StorageClass.
     pub struct StorageClass: View {
+        name: Text = "metadata" / "name",
         provisioner: Text = "provisioner",
         volume_binding_mode: Text = "volumeBindingMode",
+        parameters: TextMap = "parameters",
+        reclaim_policy: Text = "reclaimPolicy",
+        mount_options: Option<Box<[Text]>> = "mountOptions",
+        allows_growth: Option<bool> = "allowVolumeExpansion",
+        topologies: Box<[Topology]> = "allowedTopologies",
+    }
+
+    /// Nodes for which a StorageClass can provision volumes.
+    pub struct Topology {
+        /// They have no operator.
+        expressions: Box<[FieldRequirement]> = "matchLabelExpressions",
+    }
+
+    /// A CSIStorageCapacity.
+    pub struct StorageCapacity: View {
+        name: String = "metadata" / "name",
+        class: String = "storageClassName",
+        capacity: Option<Quantity> = "capacity",
+        maximum: Option<Quantity> = "maximumVolumeSize",
+        nodes: Value = "nodeTopology",
     }
 
     /// A CSIDriver.
@@ -85,11 +109,42 @@ views! {
 
     /// The spec of a CSIDriver.
     pub struct CsiDriverSpec {
-        /// True if it is missing.
         attach_required: Option<bool> = "attachRequired",
         storage_capacity: bool = "storageCapacity",
         /// Whether pods with its volumes need a node on which it runs.
         is_needed_on_node: bool = "preventPodSchedulingIfMissing",
+        /// Whose group volumes get: `File`, `None`, or by default `ReadWriteOnceWithFSType`.
+        group_policy: Text = "fsGroupPolicy",
+        /// How often it is asked again for its maximum number of volumes on a node; `None` for never.
+        limit_seconds: Option<u64> = "nodeAllocatableUpdatePeriodSeconds",
+        wants_pod: bool = "podInfoOnMount",
+        republishes: bool = "requiresRepublish",
+        has_secret_tokens: bool = "serviceAccountTokenInSecrets",
+        tokens: Box<[WantedToken]> = "tokenRequests",
+        modes: Box<[String]> = "volumeLifecycleModes",
+    }
+
+    /// A CSINode.
+    pub struct CsiNode: View {
+        metadata: CsiNodeMeta = "metadata",
+        /// Each is a [`DriverEntry`]. They stay trees, since they are written back.
+        drivers: Box<[Value]> = "spec" / "drivers",
+    }
+
+    /// The metadata of a CSINode.
+    pub struct CsiNodeMeta {
+        /// Only in a tree, as in [`ObjectMeta`](crate::ObjectMeta).
+        resource_version: Text = "resourceVersion",
+        /// They stay trees, since all their fields are compared.
+        owners: Box<[Value]> = "ownerReferences",
+    }
+
+    /// The entry of a driver in a CSINode.
+    pub struct DriverEntry {
+        name: Text = "name",
+        node_id: Text = "nodeID",
+        topology_keys: Box<[Text]> = "topologyKeys",
+        limit: Option<i64> = "allocatable" / "count",
     }
 
     /// A VolumeAttachment.
@@ -154,5 +209,20 @@ impl StorageClass {
     /// Whether claims are bound only when their first pod has a node.
     pub fn waits_for_consumer(&self) -> bool {
         self.volume_binding_mode == "WaitForFirstConsumer"
+    }
+}
+
+impl CsiDriverSpec {
+    /// Whether volumes are attached to the node before they are mounted, which is the default.
+    pub fn attaches(&self) -> bool {
+        self.attach_required != Some(false)
+    }
+}
+
+impl StorageCapacity {
+    /// The size of the largest volume that can be provisioned. As upstream, the maximum size of a volume takes precedence over the
+    /// total capacity.
+    pub fn largest_volume(&self) -> Option<Quantity> {
+        self.maximum.or(self.capacity)
     }
 }

@@ -4,6 +4,7 @@ use crate::decode::{Field, Key, Mode, exact};
 use serde::de::MapAccess;
 use serde::{Serialize, Serializer};
 use std::borrow::Borrow;
+use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Deref;
 
@@ -126,5 +127,16 @@ impl Field for TextMap {
             entries.push(((&*key).into(), map.next_value_seed(mode.at(&[]))?.unwrap_or_default()));
         }
         Ok(Some(entries.into()))
+    }
+}
+
+/// The entries whose values are of the right type.
+impl<T: Field> Field for BTreeMap<Text, T> {
+    fn from_map<'de, A: MapAccess<'de>>(mut map: A, mode: Mode) -> Result<Option<Self>, A::Error> {
+        let mut all = BTreeMap::new();
+        while let Some(Key(key)) = map.next_key()? {
+            all.extend(map.next_value_seed(mode.at(&[]))?.map(|value| (Text::from(&*key), value)));
+        }
+        Ok(Some(all))
     }
 }

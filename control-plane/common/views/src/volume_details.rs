@@ -2,8 +2,7 @@
 //! no view.
 
 use crate::pod::FieldRequirement;
-use crate::storage::ClaimReference;
-use crate::{ObjectMeta, Text, VolumePhase};
+use crate::{ObjectMeta, Reference, Text, TextMap, VolumePhase};
 
 views! {
     /// A PersistentVolume.
@@ -15,23 +14,44 @@ views! {
 
     /// The spec of a PersistentVolume.
     pub struct Spec {
-        claim_ref: ClaimReference = "claimRef",
+        access_modes: Box<[String]> = "accessModes",
+        claim: Option<Reference> = "claimRef",
         /// As it is written.
-        capacity: Text = "capacity" / "storage",
-        local_path: Text = "local" / "path",
-        host_path: HostPath = "hostPath",
+        capacity: String = "capacity" / "storage",
+        mount_options: Box<[String]> = "mountOptions",
+        reclaim_policy: Text = "persistentVolumeReclaimPolicy",
+        volume_mode: Text = "volumeMode",
+        csi: Option<CsiSpec> = "csi",
+        host_path: Option<PathSpec> = "hostPath",
+        local: Option<PathSpec> = "local",
+        nfs: Option<PathSpec> = "nfs",
         node_terms: Box<[NodeTerm]> = "nodeAffinity" / "required" / "nodeSelectorTerms",
     }
 
-    /// A path of the node.
-    pub struct HostPath {
-        path: Text = "path",
-        kind: Text = "type",
+    /// A source that has a path. Each type of source has only some of the other fields.
+    pub struct PathSpec {
+        path: String = "path",
+        fs_type: Option<String> = "fsType",
+        kind: String = "type",
+        server: String = "server",
+        read_only: bool = "readOnly",
     }
 
-    /// A term of node affinity.
+    /// The source of a CSI volume.
+    pub struct CsiSpec {
+        driver: String = "driver",
+        handle: String = "volumeHandle",
+        fs_type: String = "fsType",
+        attributes: TextMap = "volumeAttributes",
+        stage_secret: Reference = "nodeStageSecretRef",
+        publish_secret: Reference = "nodePublishSecretRef",
+        expand_secret: Reference = "nodeExpandSecretRef",
+    }
+
+    /// A term of a node selector.
     pub struct NodeTerm {
         match_expressions: Box<[FieldRequirement]> = "matchExpressions",
+        match_fields: Box<[FieldRequirement]> = "matchFields",
     }
 }
 
@@ -43,7 +63,17 @@ impl VolumeDetails {
 
     /// Namespace and name of its claim; empty if it has none.
     pub fn claim(&self) -> (&str, &str) {
-        (&self.spec.claim_ref.namespace, &self.spec.claim_ref.name)
+        self.spec.claim.as_ref().map_or(("", ""), |claim| (claim.namespace.as_str(), claim.name.as_str()))
+    }
+
+    /// Whether it has a claim, and is not only reserved for one. That claim may be gone.
+    pub fn has_claim_uid(&self) -> bool {
+        self.spec.claim.as_ref().is_some_and(|claim| !claim.uid.is_empty())
+    }
+
+    /// The path of a volume of the type `local`; empty for other types.
+    pub fn local_path(&self) -> &str {
+        self.spec.local.as_ref().map_or("", |local| local.path.as_str())
     }
 
     /// The requirements on the labels of its nodes, of all terms.

@@ -1,10 +1,9 @@
 //! The fields that the autoscaler reads of its own objects, of scales and metrics.
 
-use crate::objects::WithTree;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 use skep_object::Quantity;
-use skep_views::{Reference, views};
+use skep_views::{Reference, WithTree, views};
 use std::collections::BTreeMap;
 
 /// A metric of one pod.

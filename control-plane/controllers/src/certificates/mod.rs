@@ -9,9 +9,9 @@ pub(crate) mod pods;
 use crate::Context;
 use crate::authority::Authority;
 use crate::expiry::Expiry;
-use crate::objects::WithTree;
 use crate::reconcile::{ignore_races, work_with};
 use crate::runtime::{Key, Outcome, Queue, enqueue, enqueue_objects};
+use crate::subsets::{self, Address as _};
 use addresses::NodeAddresses;
 use jiff::Timestamp;
 use nodes::ForeignAddresses;
@@ -23,32 +23,12 @@ use skep_object::Status;
 use skep_object::certificates::{Request, signers};
 use skep_views::certificates::SigningRequest;
 use skep_views::collections::{CERTIFICATE_SIGNING_REQUESTS, SUBJECT_ACCESS_REVIEWS};
-use skep_views::{NodeObject, ServiceObject, Text, View, views};
+use skep_views::{NodeObject, ServiceObject, Text, View, WithTree, accounts};
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 const GROUP: &str = "certificates.k8s.io";
-
-views! {
-    /// The ready addresses of an Endpoints object.
-    struct Endpoints: View {
-        subsets: Box<[Subset]> = "subsets",
-    }
-
-    struct Subset {
-        addresses: Box<[Address]> = "addresses",
-    }
-
-    struct Address {
-        ip: Option<IpAddr> = "ip",
-    }
-
-    /// A SubjectAccessReview.
-    struct ReviewAnswer: View {
-        allowed: bool = "status" / "allowed",
-    }
-}
 
 /// Starts the approver.
 pub(crate) fn start_approver(context: &Context) {
@@ -77,7 +57,7 @@ pub(crate) fn start_cleaner(context: &Context) {
         client: context.client("certificate-controller"),
         collection: CERTIFICATE_SIGNING_REQUESTS,
         objects: context.informers.of(&CERTIFICATE_SIGNING_REQUESTS),
-        lifetime: |request| plan::lifetime(&plan::Aging::decode(request)),
+        lifetime: |request| plan::lifetime(&SigningRequest::decode(request)),
         propagation: None,
     };
     expiry.start("csrcleaner");
@@ -162,9 +142,8 @@ impl Worker {
     /// the oldest one that is ready has it.
     fn foreign_addresses(&self, csr: &Request, node: &str) -> ForeignAddresses {
         let service = self.services.get("default", "kubernetes").map(ServiceObject::new);
-        let endpoints =
-            self.endpoints.get("default", "kubernetes").map(|endpoints| Endpoints::decode(&endpoints));
-        let servers = endpoints.iter().flat_map(|all| &all.subsets).flat_map(|subset| &subset.addresses);
+        let endpoints = self.endpoints.get("default", "kubernetes").map(|endpoints| endpoints.value());
+        let servers = endpoints.iter().flat_map(subsets::read).flat_map(|subset| subset.ready);
         let parse = |address: &str| address.parse().ok();
 
         let names = csr.dns.iter().map(|name| nodes::normalize(name));
@@ -185,7 +164,7 @@ impl Worker {
                 .flat_map(|service| &service.spec.cluster_ips)
                 .filter_map(|ip| parse(ip))
                 .collect(),
-            servers: servers.filter_map(|address| address.ip).collect(),
+            servers: servers.filter_map(|address| parse(address.ip_and_uid().0)).collect(),
             server_names: self.authority.server_names().iter().map(|name| nodes::normalize(name)).collect(),
             nodes: owners.collect(),
         }
@@ -205,7 +184,7 @@ impl Worker {
         let body =
             json!({"apiVersion": "authorization.k8s.io/v1", "kind": "SubjectAccessReview", "spec": spec});
         let answer = self.client.create(&SUBJECT_ACCESS_REVIEWS, body, &WriteOptions::default()).await?;
-        Ok(ReviewAnswer::decode(&answer).allowed)
+        Ok(accounts::Review::decode(&answer).status.allowed)
     }
 
     async fn sign(&self, key: &Key) -> Outcome {

@@ -8,7 +8,6 @@ use serde_json::{Value, json};
 use skep_object::certificates::{Request, expiry_of_chain, signers};
 use skep_object::json::list;
 use skep_views::certificates::SigningRequest;
-use skep_views::{Condition, ConditionStatus, Text, views};
 
 /// A permission that the requester must have for the request to be approved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,26 +31,8 @@ const NODE_CLIENT: Review = Review {
 const FINISHED_TTL: SignedDuration = SignedDuration::from_hours(1);
 const PENDING_TTL: SignedDuration = SignedDuration::from_hours(24);
 
-views! {
-    /// What the lifetime of a request depends on.
-    pub(super) struct Aging: View {
-        created: Option<Timestamp> = "metadata" / "creationTimestamp",
-        status: AgingStatus = "status",
-    }
-
-    pub(super) struct AgingStatus {
-        conditions: Box<[Decision]> = "conditions",
-        certificate: Option<Text> = "certificate",
-    }
-
-    pub(super) struct Decision {
-        kind: Text = "type",
-        time: Option<Timestamp> = "lastUpdateTime",
-    }
-}
-
 fn has(request: &SigningRequest, kind: &str) -> bool {
-    Condition::find(&request.status.conditions, kind, ConditionStatus::True).is_some()
+    request.status.conditions.iter().any(|condition| condition.affirms(kind))
 }
 
 /// The parsed PKCS #10 request, if it is neither issued nor denied.
@@ -94,13 +75,13 @@ pub(super) fn put_certificate(tree: &mut Value, pem: &str) {
 }
 
 /// For how long a request is kept: at most until its certificate expires.
-pub(super) fn lifetime(Aging { created, status }: &Aging) -> Lifetime {
-    let since = |kind: &str| Some(status.conditions.iter().find(|c| c.kind == kind)?.time);
-    let issued = status.certificate.as_deref().filter(|text| !text.is_empty());
+pub(super) fn lifetime(SigningRequest { metadata, status, .. }: &SigningRequest) -> Lifetime {
+    let since = |kind: &str| Some(status.conditions.iter().find(|c| c.kind == kind)?.last_update_time);
+    let issued = status.certificate.non_empty();
     let certificate = issued.and_then(|text| STANDARD.decode(text).ok());
     let (begin, length) = match since("Denied").or_else(|| since("Failed")) {
         Some(refused) => (refused?, FINISHED_TTL),
-        None if status.conditions.is_empty() => ((*created)?, PENDING_TTL),
+        None if status.conditions.is_empty() => (metadata.creation_timestamp?, PENDING_TTL),
         None => (since("Approved")??, if certificate.is_some() { FINISHED_TTL } else { PENDING_TTL }),
     };
     let valid = certificate.as_deref().and_then(expiry_of_chain).map(|end| end - begin.as_second());

@@ -1,11 +1,11 @@
 //! The fields that the controller reads of CronJobs, and the Jobs that it creates.
 
-use crate::objects::{ObjectMeta, WithTree, controller_reference};
+use crate::objects::{ObjectMeta, controller_reference};
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 use skep_object::schedule::{Schedule, ScheduleError, time_zone};
-use skep_views::{ConditionStatus, JobObject, Reference, strings, views};
+use skep_views::{ConditionStatus, JobObject, Reference, WithTree, strings, views};
 
 pub(super) const API_VERSION: &str = "batch/v1";
 pub(super) const KIND: &str = "CronJob";

@@ -1,13 +1,13 @@
 //! The fields that the DaemonSet controller reads of DaemonSets, and the pods that it creates.
 
-use crate::objects::{ObjectMeta, WithTree, controller_reference, set_label};
+use crate::objects::{ObjectMeta, controller_reference, set_label};
 use crate::replicaset::pod_from;
 use crate::workload::{Amount, RollingUpdate, Strategy, StrategyType};
 use serde_json::{Value, json};
 use skep_object::scheduling::RequiredNodeAffinity;
 use skep_object::taint::{Toleration, find_untolerated};
 use skep_object::well_known;
-use skep_views::{FromTree, NodeObject, Pod, PodObject, views};
+use skep_views::{FromTree, NodeObject, Pod, PodObject, WithTree, views};
 
 pub(super) const API_VERSION: &str = "apps/v1";
 pub(super) const KIND: &str = "DaemonSet";

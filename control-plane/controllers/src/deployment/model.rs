@@ -1,12 +1,12 @@
 //! The fields that the Deployment controller reads of Deployments and ReplicaSets.
 
-use crate::objects::{ObjectMeta, WithTree};
+use crate::objects::ObjectMeta;
 use crate::replicaset::plan::Spec;
 use crate::workload::{Strategy, StrategyType};
 use jiff::Timestamp;
 use serde_json::Value;
 use skep_object::well_known;
-use skep_views::{Text, views};
+use skep_views::{Text, WithTree, views};
 use std::collections::BTreeMap;
 
 pub(super) const REVISION: &str = "deployment.kubernetes.io/revision";

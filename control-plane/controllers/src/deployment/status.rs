@@ -2,10 +2,9 @@
 
 use super::model::{Condition, Deployment, DeploymentStatus, ReplicaSet};
 use crate::objects;
-use crate::objects::WithTree;
 use jiff::Timestamp;
 use serde_json::{Value, json};
-use skep_views::FromTree;
+use skep_views::{FromTree, WithTree};
 use std::time::Duration;
 
 /// The creation of the new ReplicaSet in this reconcile.

@@ -3,9 +3,8 @@
 use super::Owner;
 use crate::deployment::template_hash;
 use crate::objects::{ObjectMeta, controller_reference};
-use crate::workload::TemplateLabels;
 use serde_json::{Value, json};
-use skep_views::{FromTree, views};
+use skep_views::{FromTree, Header, views};
 use std::collections::BTreeMap;
 
 /// Maximum length of the name's part before the hash.
@@ -81,7 +80,7 @@ pub(super) fn latest(revisions: &[Revision], data: &Value) -> Latest {
 pub(super) fn new_revision(owner: &Owner<'_>, number: i64, collisions: i64) -> Value {
     let meta = owner.object.meta();
     let hash = template_hash(owner.template, collisions);
-    let TemplateLabels { labels } = TemplateLabels::from_tree(owner.template);
+    let labels = Header::from_tree(owner.template).metadata.labels;
     let labels: BTreeMap<&str, &str> = labels.iter().chain([(owner.hash_label, &*hash)]).collect();
     let mut end = meta.name.len().min(PREFIX_MAX);
     while !meta.name.is_char_boundary(end) {

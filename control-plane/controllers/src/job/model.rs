@@ -42,11 +42,6 @@ views! {
         template: Value = "template",
     }
 
-    /// The pod template.
-    pub(super) struct Template {
-        restart_policy: String = "spec" / "restartPolicy",
-    }
-
     pub(super) struct FailurePolicy {
         rules: Box<[FailureRule]> = "rules",
     }

@@ -1,16 +1,17 @@
 //! The fields that the plan needs of Services, nodes and EndpointSlices.
 
-use super::request::{Fields, Request, family};
+use super::request::{Request, family};
 use crate::runtime::Key;
 use serde_json::Value;
 use skep_object::Object;
 use skep_object::load_balancer::{NodePorts, port_name, ports_of, read_ports, uses_default};
+use skep_object::time::rfc3339;
 use skep_object::well_known::EXCLUDE_FROM_LOAD_BALANCERS;
 pub(super) use skep_pools::POOL_MANAGER;
 use skep_pools::{POOLS_ONLY, Pool};
 use skep_views::endpoints::Endpoint;
 use skep_views::service::{Port, TrafficPolicy};
-use skep_views::{ConditionStatus, EndpointSlice, FromTree, View};
+use skep_views::{ConditionStatus, EndpointSlice, FieldManagers, FromTree, ServiceDetails, Text, View};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -58,30 +59,35 @@ pub(super) struct Service {
 
 impl Service {
     pub(super) fn read(object: &Value) -> Self {
-        let fields = Fields::from_tree(object);
-        let Fields { metadata, spec, .. } = &fields;
+        let fields = ServiceDetails::from_tree(object);
+        let ServiceDetails { metadata, spec, .. } = &fields;
         let on_nodes = |number: u64, protocol: &str| (number != 0).then(|| port_name(number, protocol));
         let node_port = |port: &Port| on_nodes(port.node_port?.try_into().ok()?, port.protocol());
-        let health = on_nodes(spec.health_check_node_port, "TCP");
-        let (request, needs_pool) = (Request::read(&fields), spec.class == POOLS_ONLY);
+        let health = spec.health_check_node_port.and_then(|port| on_nodes(port.try_into().ok()?, "TCP"));
+        let (request, needs_pool) = (Request::read(&fields), spec.class.as_deref() == Some(POOLS_ONLY));
         // Beside a private address that it requests, such a Service must not get a public one of the other family.
-        let is_wanted = |own: &String| {
+        let is_wanted = |own: &&Text| {
             !needs_pool
                 || request.addresses.is_empty()
-                || request.addresses.iter().any(|ip| family(*ip) == own)
+                || request.addresses.iter().any(|ip| own.as_str() == family(*ip))
         };
-        let ingress = ingress(&fields);
+        let ingress = ingress(&fields, object);
         let foreign = written_addresses(&fields).filter(|_| ingress == Ingress::Foreign);
         Service {
-            created: metadata.creation_timestamp.clone(),
+            created: metadata.creation_timestamp.map(rfc3339).unwrap_or_default(),
             needs_pool,
             is_balanced: (needs_pool || uses_default(object)) && metadata.deletion_timestamp.is_none(),
             is_local: spec.external_traffic_policy == TrafficPolicy::Local,
-            families: spec.ip_families.iter().filter(|own| is_wanted(own)).cloned().collect(),
+            families: spec.ip_families.iter().filter(is_wanted).map(Text::to_string).collect(),
             ports: ports_of(object),
             node_ports: spec.ports.iter().filter_map(node_port).chain(health).collect(),
             request,
-            other_addresses: spec.external_ips.iter().copied().chain(foreign).collect(),
+            other_addresses: spec
+                .external_ips
+                .iter()
+                .filter_map(|ip| ip.parse::<IpAddr>().ok())
+                .chain(foreign)
+                .collect(),
             promised: Vec::new(),
             ingress,
         }
@@ -130,11 +136,12 @@ impl Service {
     }
 }
 
-fn ingress(service: &Fields) -> Ingress {
+fn ingress(service: &ServiceDetails, tree: &Value) -> Ingress {
     if service.ingress.is_empty() {
         return Ingress::None;
     }
-    let owners = service.metadata.managed_fields.iter().filter(|manager| manager.owns_ingress.is_some());
+    let managers = FieldManagers::from_tree(tree);
+    let owners = managers.of_field(&["f:status", "f:loadBalancer", "f:ingress"]);
     let mut owners: Vec<&str> = owners.map(|manager| manager.name.as_str()).collect();
     owners.dedup();
     match owners[..] {
@@ -144,7 +151,7 @@ fn ingress(service: &Fields) -> Ingress {
     }
 }
 
-fn written_addresses(service: &Fields) -> impl Iterator<Item = IpAddr> {
+fn written_addresses(service: &ServiceDetails) -> impl Iterator<Item = IpAddr> {
     service.ingress.iter().filter_map(|entry| entry.ip.parse().ok())
 }
 

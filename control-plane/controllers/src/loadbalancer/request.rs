@@ -1,47 +1,13 @@
 //! What a Service asks of pools, in `spec` and in the annotations of MetalLB and Cilium, which many charts have. Pure: no clock or I/O.
 
-use serde_json::Value;
-use skep_views::service::{Ingress, Port, TrafficPolicy};
-use skep_views::{Present, Text, TextMap, views};
+use serde_json::json;
+use skep_views::ServiceDetails;
 use std::net::IpAddr;
 
 /// The prefixes of the annotations, of which the first takes precedence.
 const PREFIXES: [&str; 2] = ["metallb.io", "metallb.universe.tf"];
 /// Those of Cilium's annotations, which count if MetalLB's are missing.
 const OF_CILIUM: [&str; 2] = ["lbipam.cilium.io/", "io.cilium/lb-ipam-"];
-
-views! {
-    /// What load balancers need of a Service. The shared view lacks the annotations of other projects, and the field managers.
-    pub(super) struct Fields {
-        metadata: Metadata = "metadata",
-        spec: Spec = "spec",
-        ingress: Box<[Ingress]> = "status" / "loadBalancer" / "ingress",
-    }
-
-    pub(super) struct Metadata {
-        creation_timestamp: String = "creationTimestamp",
-        deletion_timestamp: Option<Text> = "deletionTimestamp",
-        annotations: TextMap = "annotations",
-        managed_fields: Box<[Manager]> = "managedFields",
-    }
-
-    pub(super) struct Manager {
-        name: Text = "manager",
-        owns_ingress: Option<Present> = "fieldsV1" / "f:status" / "f:loadBalancer" / "f:ingress",
-    }
-
-    pub(super) struct Spec {
-        class: Text = "loadBalancerClass",
-        load_balancer_ip: Text = "loadBalancerIP",
-        ip_families: Box<[String]> = "ipFamilies",
-        ip_family_policy: Text = "ipFamilyPolicy",
-        external_ips: Box<[IpAddr]> = "externalIPs",
-        external_traffic_policy: TrafficPolicy = "externalTrafficPolicy",
-        health_check_node_port: u64 = "healthCheckNodePort",
-        ports: Box<[Port]> = "ports",
-        selector: Value = "selector",
-    }
-}
 
 /// What a Service asks of pools.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -60,7 +26,7 @@ pub(super) struct Request {
 }
 
 impl Request {
-    pub(super) fn read(service: &Fields) -> Self {
+    pub(super) fn read(service: &ServiceDetails) -> Self {
         let annotations = &service.metadata.annotations;
         let annotated = |name: &str| {
             let value = PREFIXES.iter().find_map(|prefix| annotations.get(&format!("{prefix}/{name}")));
@@ -94,7 +60,7 @@ impl Request {
             addresses: addresses.unwrap_or_default(),
             pool: annotated("address-pool").map(str::to_owned),
             sharing_key: sharing_key.map(str::to_owned),
-            selector: sharing_key.map(|_| service.spec.selector.to_string()).unwrap_or_default(),
+            selector: sharing_key.map(|_| json!(service.spec.selector).to_string()).unwrap_or_default(),
             prefers_dual_stack: service.spec.ip_family_policy == "PreferDualStack",
         }
     }
@@ -110,7 +76,7 @@ pub(super) fn family(ip: IpAddr) -> &'static str {
     if ip.is_ipv4() { "IPv4" } else { "IPv6" }
 }
 
-fn addresses(service: &Fields, source: &str, list: &str) -> Result<Vec<IpAddr>, String> {
+fn addresses(service: &ServiceDetails, source: &str, list: &str) -> Result<Vec<IpAddr>, String> {
     let mut families = service.spec.ip_families.to_vec();
     let parse = |item: &str| {
         let ip: IpAddr = item.trim().parse().map_err(|_| {
@@ -130,7 +96,7 @@ fn addresses(service: &Fields, source: &str, list: &str) -> Result<Vec<IpAddr>, 
 mod tests {
     use super::*;
     use crate::testing::view;
-    use serde_json::json;
+    use serde_json::Value;
 
     fn read(annotations: Value, field: &str, families: &[&str]) -> Request {
         let spec = json!({"loadBalancerIP": field, "ipFamilies": families});

@@ -7,7 +7,6 @@ mod plan;
 #[cfg(test)]
 mod tests;
 
-use crate::objects::WithTree;
 use crate::runtime::{Key, Outcome, Queue, concerns, enqueue, work};
 use crate::{Context, ManagedResource};
 use futures::{StreamExt, TryStreamExt};
@@ -17,7 +16,7 @@ use serde_json::{Value, json};
 use skep_client::{Client, ClientExt, Collection, ListOptions, Patch, WriteOptions};
 use skep_object::{GroupResource, Object, Status};
 use skep_views::collections::{CUSTOM_RESOURCE_DEFINITIONS, STORAGE_VERSION_MIGRATIONS};
-use skep_views::{FromTree, View};
+use skep_views::{FromTree, View, WithTree};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;

@@ -1,11 +1,12 @@
 //! Which migration runs, and what its status and that of a CustomResourceDefinition say.
 
-use crate::objects::{Reported, WithTree, set_condition};
+use crate::objects::set_condition;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 use skep_object::Status;
 use skep_object::conditions::Condition;
-use skep_views::{ConditionStatus, FromTree, Header, ObjectMeta, Text, views};
+use skep_views::extensions::Definition;
+use skep_views::{ConditionDetails, FromTree, Header, ObjectMeta, Text, WithTree, views};
 
 const RUNNING: &str = "Running";
 const SUCCEEDED: &str = "Succeeded";
@@ -29,26 +30,14 @@ views! {
     }
 
     pub(super) struct MigrationStatus {
-        conditions: Box<[Reported]> = "conditions",
+        conditions: Box<[ConditionDetails]> = "conditions",
         resource_version: Text = "resourceVersion",
-    }
-
-    /// A CustomResourceDefinition.
-    struct Definition {
-        generation: Option<i64> = "metadata" / "generation",
-        versions: Box<[Version]> = "spec" / "versions",
-        conditions: Box<[Reported]> = "status" / "conditions",
-    }
-
-    struct Version {
-        name: Text = "name",
-        storage: bool = "storage",
     }
 }
 
 impl Migration {
     fn is(&self, kind: &str) -> bool {
-        self.status.conditions.iter().any(|one| one.kind == kind && one.status == ConditionStatus::True)
+        self.status.conditions.iter().any(|one| one.affirms(kind))
     }
 
     pub(super) fn has_ended(&self) -> bool {
@@ -124,12 +113,12 @@ pub(super) fn definition_begun(mut definition: Value, migration: &str, now: Time
 /// The patch of a definition after a migration; none if it is not being migrated. The former storage versions are removed only after a
 /// success, and only if the storage version cannot have changed meanwhile.
 pub(super) fn definition_ended(mut definition: Value, is_success: bool, now: Timestamp) -> Option<Value> {
-    let Definition { generation, versions, conditions } = Definition::from_tree(&definition);
-    let begun = conditions.iter().find(|one| one.kind == MIGRATING && one.status == ConditionStatus::True)?;
-    let is_unchanged = begun.observed_generation == generation;
+    let Definition { metadata, spec, conditions } = Definition::from_tree(&definition);
+    let begun = conditions.iter().find(|one| one.affirms(MIGRATING))?;
+    let is_unchanged = begun.observed_generation == metadata.generation;
     let (reason, message) = match (is_success, is_unchanged) {
         (true, true) => {
-            let storage = versions.iter().filter(|one| one.storage);
+            let storage = spec.versions.iter().filter(|one| one.storage);
             definition["status"]["storedVersions"] = storage.map(|one| one.name.as_str()).collect();
             ("MigrationSucceeded", "The migration has succeeded and the stored versions have been updated")
         }

@@ -2,7 +2,7 @@
 //! ResourceSlices and from DeviceTaintRules, whose status shows the progress.
 
 use super::rules::{self, Impact};
-use super::taints::{Claim, DeviceTaints, ResourceSlice, eviction_by, has_devices_of, published, selected};
+use super::taints::{DeviceTaints, eviction_by, has_devices_of, published, selected};
 use super::{claims_of, has_claims, plan};
 use crate::Context;
 use crate::nodes::eviction::evict;
@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 use skep_client::{Change, Client, Informer, Recorder, Reference, WriteOptions};
 use skep_object::{Object, Status};
 use skep_views::collections::{DEVICE_TAINT_RULES, RESOURCE_CLAIMS, RESOURCE_SLICES};
+use skep_views::devices::{ResourceClaim, ResourceSlice};
 use skep_views::{DeviceTaintRule, Pod, View};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -52,7 +53,7 @@ impl Controller {
         };
         let changed = self.taints.lock().apply(&slice, change.new.is_none());
         let Some(pool) = changed else { return Vec::new() };
-        let affected = self.claims.filter(|claim| has_devices_of(&Claim::decode(claim), &pool));
+        let affected = self.claims.filter(|claim| has_devices_of(&ResourceClaim::decode(claim), &pool));
         affected.iter().map(|claim| Key::of(claim)).collect()
     }
 
@@ -64,12 +65,13 @@ impl Controller {
         }
         let changed = self.taints.lock().apply_rule(name, change.new.as_deref().map(DeviceTaintRule::of));
         let Some(rule) = changed else { return Vec::new() };
-        let affected = self.claims.filter(|claim| eviction_by(&rule, &Claim::decode(claim)).is_some());
+        let affected =
+            self.claims.filter(|claim| eviction_by(&rule, &ResourceClaim::decode(claim)).is_some());
         affected.iter().map(|claim| Key::of(claim)).collect()
     }
 
     /// Queues the status of the rules that evict the pods of a claim.
-    fn report_later(&self, claim: &Claim) {
+    fn report_later(&self, claim: &ResourceClaim) {
         let rules = self.taints.lock().evicting_rules(claim);
         rules.iter().for_each(|(name, _)| self.statuses.add_after(Key::new("", name), STATUS_DELAY));
     }
@@ -90,7 +92,7 @@ impl Controller {
     /// Evicts the pods of a claim, if it is time.
     async fn reconcile(&self, key: &Key) -> Outcome {
         let Some(claim) = self.claims.get(&key.namespace, &key.name) else { return Ok(None) };
-        let claim = Claim::decode(&claim);
+        let claim = ResourceClaim::decode(&claim);
         let Some(at) = self.taints.lock().eviction(&claim) else { return Ok(None) };
         self.report_later(&claim);
         let left = at.as_second().saturating_sub(Timestamp::now().as_second());
@@ -104,7 +106,7 @@ impl Controller {
     }
 
     /// The pods with a claim that have a node, and have neither ended nor been deleted.
-    fn running_users(&self, namespace: &str, claim: &Claim) -> Vec<Arc<Object>> {
+    fn running_users(&self, namespace: &str, claim: &ResourceClaim) -> Vec<Arc<Object>> {
         let pod = |user: &skep_views::Reference| {
             self.pods.get(namespace, &user.name).filter(|pod| user.uid == *pod.meta().uid)
         };
@@ -114,7 +116,7 @@ impl Controller {
         claim.status.users.iter().filter_map(pod).filter(runs).collect()
     }
 
-    async fn evict_user(&self, pod: &Object, claim: &Claim) -> Result<(), Status> {
+    async fn evict_user(&self, pod: &Object, claim: &ResourceClaim) -> Result<(), Status> {
         let meta = pod.meta();
         if !self.evicted.lock().pods.insert(meta.uid.clone()) {
             return Ok(());
@@ -153,7 +155,7 @@ impl Controller {
         let (rule, mut impact) = (DeviceTaintRule::of(object), Impact::default());
         let (mut pods, mut namespaces) = (HashSet::new(), HashSet::new());
         for claim in self.claims.list() {
-            let (namespace, claim) = (&claim.meta().namespace, Claim::decode(&claim));
+            let (namespace, claim) = (&claim.meta().namespace, ResourceClaim::decode(&claim));
             impact.allocated += selected(&rule, &claim).count();
             if eviction_by(&rule, &claim).is_some() {
                 for pod in self.running_users(namespace, &claim) {
@@ -182,7 +184,7 @@ impl Controller {
         let handler = self.clone();
         self.claims.add_event_handler(move |change| {
             if let Some(old) = change.old.as_ref().filter(|_| !handler.taints.lock().is_empty()) {
-                handler.report_later(&Claim::decode(old));
+                handler.report_later(&ResourceClaim::decode(old));
             }
         });
         let controller = self.clone();

@@ -16,21 +16,11 @@ use skep_client::{
 use skep_object::device_claims::{PodClaim, allocation, has_room, pod_claims, users};
 use skep_object::{Object, Status};
 use skep_views::collections::{PODS, RESOURCE_CLAIM_TEMPLATES, RESOURCE_CLAIMS};
-use skep_views::{FromTree, Header, Pod, View, views};
+use skep_views::{FromTree, Header, Pod, View};
 use std::sync::Arc;
 
 /// Name of the service account.
 const NAME: &str = "resource-claim-controller";
-
-views! {
-    /// An entry of a claim's `status.reservedFor`.
-    struct User {
-        api_group: String = "apiGroup",
-        resource: String = "resource",
-        name: String = "name",
-        uid: String = "uid",
-    }
-}
 
 struct Controller {
     client: Arc<dyn Client>,
@@ -142,11 +132,11 @@ impl Controller {
     }
 
     /// Whether the user of a claim is a pod that does not need it any more.
-    async fn is_gone(&self, namespace: &str, user: &User) -> Result<bool, Status> {
+    async fn is_gone(&self, namespace: &str, user: &skep_views::Reference) -> Result<bool, Status> {
         if user.resource != "pods" || !user.api_group.is_empty() {
             return Ok(false);
         }
-        let (name, uid) = (&user.name, user.uid.as_str());
+        let (name, uid) = (user.name.as_str(), user.uid.as_str());
         let pod = match self.pods.get(namespace, name) {
             Some(pod) => Some(pod),
             // The informer may not know it yet.
@@ -162,9 +152,9 @@ impl Controller {
         let mut tree = claim.value();
         let mut gone = Vec::new();
         for user in users(&tree) {
-            let user = User::from_tree(user);
+            let user = skep_views::Reference::from_tree(user);
             if self.is_gone(&key.namespace, &user).await? {
-                gone.push(user.uid);
+                gone.push(user.uid.to_string());
             }
         }
         let is_released = plan::release(&mut tree, &gone);

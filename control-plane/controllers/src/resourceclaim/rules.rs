@@ -1,10 +1,10 @@
 //! The condition `EvictionInProgress` of DeviceTaintRules. Pure: no clock or I/O.
 
-use crate::objects::{Reported, set_condition};
+use crate::objects::set_condition;
 use jiff::Timestamp;
 use serde_json::Value;
 use skep_object::conditions::Condition;
-use skep_views::{FromTree, Text, views};
+use skep_views::{ConditionDetails, FromTree, Text, views};
 
 const IN_PROGRESS: &str = "EvictionInProgress";
 const COMPLETED: &str = "Completed";
@@ -27,13 +27,13 @@ views! {
     struct Rule {
         generation: Option<i64> = "metadata" / "generation",
         effect: Text = "spec" / "taint" / "effect",
-        conditions: Box<[Reported]> = "status" / "conditions",
+        conditions: Box<[ConditionDetails]> = "status" / "conditions",
     }
 }
 
 impl Rule {
     /// Its condition, if that is about the current spec.
-    fn current(&self) -> Option<&Reported> {
+    fn current(&self) -> Option<&ConditionDetails> {
         let found = self.conditions.iter().find(|condition| condition.kind == IN_PROGRESS);
         found.filter(|condition| condition.observed_generation == self.generation)
     }

@@ -2,54 +2,13 @@
 
 use jiff::{SignedDuration, Timestamp};
 use skep_object::taint::{Taint, Toleration};
-use skep_views::{DeviceTaintRule, Reference, views};
+use skep_views::DeviceTaintRule;
+use skep_views::devices::{Device, GrantedDevice, ResourceClaim, ResourceSlice};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Driver and name of a pool.
 pub(super) type PoolId = (String, String);
-
-views! {
-    /// A ResourceSlice.
-    pub(super) struct ResourceSlice: View {
-        name: String = "metadata" / "name",
-        spec: SliceSpec = "spec",
-    }
-
-    pub(super) struct SliceSpec {
-        driver: String = "driver",
-        pool: Pool = "pool",
-        devices: Box<[Device]> = "devices",
-    }
-
-    pub(super) struct Pool {
-        name: String = "name",
-        generation: i64 = "generation",
-    }
-
-    pub(super) struct Device {
-        name: String = "name",
-        taints: Box<[Taint]> = "taints",
-    }
-
-    /// A ResourceClaim.
-    pub(super) struct Claim: View {
-        status: ClaimStatus = "status",
-    }
-
-    pub(super) struct ClaimStatus {
-        devices: Box<[Allocated]> = "allocation" / "devices" / "results",
-        users: Box<[Reference]> = "reservedFor",
-    }
-
-    /// An allocated device.
-    pub(super) struct Allocated {
-        driver: String = "driver",
-        pool: String = "pool",
-        device: String = "device",
-        tolerations: Box<[Toleration]> = "tolerations",
-    }
-}
 
 /// What a ResourceSlice says about its devices.
 struct Slice {
@@ -67,15 +26,9 @@ pub(super) struct DeviceTaints {
     rules: BTreeMap<Box<str>, Arc<DeviceTaintRule>>,
 }
 
-impl SliceSpec {
-    fn pool_id(&self) -> PoolId {
-        (self.driver.clone(), self.pool.name.clone())
-    }
-}
-
 fn no_execute_taints(device: &Device) -> impl Iterator<Item = (String, Taint)> {
     let taints = device.taints.iter().filter(|taint| taint.effect == "NoExecute");
-    taints.map(|taint| (device.name.clone(), taint.clone()))
+    taints.map(|taint| (device.name.to_string(), taint.clone()))
 }
 
 impl DeviceTaints {
@@ -98,7 +51,7 @@ impl DeviceTaints {
     }
 
     /// The names of the rules that evict the pods with a claim, each with the time.
-    pub(super) fn evicting_rules(&self, claim: &Claim) -> Vec<(Box<str>, Timestamp)> {
+    pub(super) fn evicting_rules(&self, claim: &ResourceClaim) -> Vec<(Box<str>, Timestamp)> {
         let rules = self.rules.iter();
         rules.filter_map(|(name, rule)| Some((name.clone(), eviction_by(rule, claim)?))).collect()
     }
@@ -133,14 +86,14 @@ impl DeviceTaints {
     }
 
     /// When the pods with a claim are evicted; none if its devices have no taints, or it tolerates them.
-    pub(super) fn eviction(&self, claim: &Claim) -> Option<Timestamp> {
+    pub(super) fn eviction(&self, claim: &ResourceClaim) -> Option<Timestamp> {
         let by_rules = self.rules.values().filter_map(|rule| eviction_by(rule, claim));
-        claim.status.devices.iter().filter_map(|result| self.eviction_from(result)).chain(by_rules).min()
+        claim.granted().iter().filter_map(|result| self.eviction_from(result)).chain(by_rules).min()
     }
 
-    fn eviction_from(&self, result: &Allocated) -> Option<Timestamp> {
-        let taints = self.of_pool(&(result.driver.clone(), result.pool.clone()));
-        let own = taints.iter().filter(|(device, _)| *device == result.device);
+    fn eviction_from(&self, result: &GrantedDevice) -> Option<Timestamp> {
+        let taints = self.of_pool(&(result.driver.to_string(), result.pool.to_string()));
+        let own = taints.iter().filter(|(device, _)| device.as_str() == result.device.as_str());
         own.filter_map(|(_, taint)| end_of_toleration(taint, &result.tolerations)).min()
     }
 }
@@ -148,13 +101,13 @@ impl DeviceTaints {
 /// The allocated devices of a claim that a rule selects.
 pub(super) fn selected<'a>(
     rule: &'a DeviceTaintRule,
-    claim: &'a Claim,
-) -> impl Iterator<Item = &'a Allocated> {
-    claim.status.devices.iter().filter(|one| rule.selects(&one.driver, &one.pool, &one.device))
+    claim: &'a ResourceClaim,
+) -> impl Iterator<Item = &'a GrantedDevice> {
+    claim.granted().iter().filter(|one| rule.selects(&one.driver, &one.pool, &one.device))
 }
 
 /// When a rule evicts the pods with a claim, if its effect is `NoExecute` or were so.
-pub(super) fn eviction_by(rule: &DeviceTaintRule, claim: &Claim) -> Option<Timestamp> {
+pub(super) fn eviction_by(rule: &DeviceTaintRule, claim: &ResourceClaim) -> Option<Timestamp> {
     let taint = || Taint { effect: "NoExecute".to_owned(), ..rule.spec.taint.clone() };
     selected(rule, claim).filter_map(|result| end_of_toleration(&taint(), &result.tolerations)).min()
 }
@@ -184,8 +137,8 @@ fn end_of_toleration(taint: &Taint, tolerations: &[Toleration]) -> Option<Timest
 }
 
 /// Whether a claim has devices of a pool.
-pub(super) fn has_devices_of(claim: &Claim, pool: &PoolId) -> bool {
-    claim.status.devices.iter().any(|result| result.driver == pool.0 && result.pool == pool.1)
+pub(super) fn has_devices_of(claim: &ResourceClaim, pool: &PoolId) -> bool {
+    claim.granted().iter().any(|result| result.driver == *pool.0 && result.pool == *pool.1)
 }
 
 #[cfg(test)]
@@ -206,7 +159,7 @@ mod tests {
         json!([{"key": "broken", "effect": effect, "timeAdded": "2026-05-01T12:00:00Z"}])
     }
 
-    fn claim(device: &str, tolerations: Value) -> Claim {
+    fn claim(device: &str, tolerations: Value) -> ResourceClaim {
         let result = json!({"driver": "d", "pool": "p", "device": device, "tolerations": tolerations});
         view(&json!({"status": {"allocation": {"devices": {"results": [result]}}}}))
     }

@@ -7,13 +7,15 @@ use crate::objects::time;
 use crate::reconcile::{ignore_missing, work_with};
 use crate::runtime::{Key, Outcome, Queue, enqueue};
 use jiff::Timestamp;
-use plan::{ServiceCidr, can_be_deleted};
+use plan::can_be_deleted;
 use serde_json::{Value, json};
 use skep_client::{Client, Informer, Patch, Recorder, Reference, WriteOptions};
 use skep_object::json::text;
 use skep_object::well_known::{OF_SERVICES, SERVICE_CIDR_FINALIZER};
 use skep_object::{Object, Status};
+use skep_views::View;
 use skep_views::collections::{IP_ADDRESSES, SERVICE_CIDRS};
+use skep_views::service::ServiceCidr;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -73,14 +75,14 @@ impl Controller {
     fn is_unused(&self, object: &Object) -> bool {
         // Two that replace each other must not be deleted together.
         let others = self.ranges.filter(|range| !range.meta().deleting());
-        let others: Vec<ServiceCidr> = others.iter().map(|range| ServiceCidr::read(&range.value())).collect();
+        let others: Vec<ServiceCidr> = others.iter().map(|range| ServiceCidr::decode(range)).collect();
         let (label, value) = OF_SERVICES;
         let of_services = self
             .addresses
             .filter(|address| address.meta().labels.get(label).is_some_and(|by| **by == *value));
         let addresses: Vec<IpAddr> =
             of_services.iter().filter_map(|address| address.meta().name.parse().ok()).collect();
-        can_be_deleted(&ServiceCidr::read(&object.value()), &others, &addresses)
+        can_be_deleted(&ServiceCidr::decode(object), &others, &addresses)
     }
 
     /// Adds or removes the finalizer.

@@ -1,8 +1,7 @@
 //! When a ServiceCIDR can be deleted: no Service may be left with an address outside all others.
 
-use serde_json::Value;
 use skep_base::cidr::{self, IpNet};
-use skep_object::json::{text, texts};
+use skep_views::service::ServiceCidr;
 use std::net::IpAddr;
 
 /// Whether Services can get this address from a CIDR: the network address is never used, nor is IPv4's broadcast address.
@@ -11,45 +10,30 @@ fn allocates(net: &IpNet, ip: IpAddr) -> bool {
         .is_some_and(|offset| offset != 0 && !(ip.is_ipv4() && offset == cidr::last_offset(net)))
 }
 
-/// A ServiceCIDR.
-#[derive(Clone, Debug)]
-pub(super) struct ServiceCidr {
-    name: String,
-    prefixes: Vec<IpNet>,
-}
-
-impl ServiceCidr {
-    /// Reads a ServiceCIDR.
-    pub(super) fn read(object: &Value) -> Self {
-        ServiceCidr {
-            name: text(object, "/metadata/name").to_owned(),
-            prefixes: texts(object, "/spec/cidrs").into_iter().filter_map(cidr::parse).collect(),
-        }
-    }
+fn prefixes(range: &ServiceCidr) -> Vec<IpNet> {
+    range.cidrs().filter_map(cidr::parse).collect()
 }
 
 /// Whether each address of Services is also in another ServiceCIDR than `deleted`. `all` may include it.
 pub(super) fn can_be_deleted(deleted: &ServiceCidr, all: &[ServiceCidr], addresses: &[IpAddr]) -> bool {
-    let others: Vec<IpNet> = all
-        .iter()
-        .filter(|other| other.name != deleted.name)
-        .flat_map(|other| other.prefixes.clone())
-        .collect();
+    let others = all.iter().filter(|other| other.metadata.name != deleted.metadata.name);
+    let (own, others) = (prefixes(deleted), Vec::from_iter(others.flat_map(prefixes)));
     let replaced = |prefix: &IpNet| others.iter().any(|other| other.contains(prefix));
-    if deleted.prefixes.iter().all(replaced) {
+    if own.iter().all(replaced) {
         return true;
     }
     let has = |prefixes: &[IpNet], ip: IpAddr| prefixes.iter().any(|prefix| allocates(prefix, ip));
-    !addresses.iter().any(|ip| has(&deleted.prefixes, *ip) && !has(&others, *ip))
+    !addresses.iter().any(|ip| has(&own, *ip) && !has(&others, *ip))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use serde_json::json;
+    use skep_views::FromTree as _;
 
     fn cidr(name: &str, cidrs: &[&str]) -> ServiceCidr {
-        ServiceCidr::read(&json!({"metadata": {"name": name}, "spec": {"cidrs": cidrs}}))
+        ServiceCidr::from_tree(&json!({"metadata": {"name": name}, "spec": {"cidrs": cidrs}}))
     }
 
     #[test]

@@ -1,10 +1,10 @@
 //! The fields that the StatefulSet controller reads, and the pods and claims that it creates.
 
-use crate::objects::{ObjectMeta, WithTree, controller_reference, set_label};
+use crate::objects::{ObjectMeta, controller_reference, set_label};
 use crate::replicaset::pod_from;
 use crate::workload::{Selector, Strategy, StrategyType};
 use serde_json::{Value, json};
-use skep_views::{FromTree, Header, PodObject, views};
+use skep_views::{FromTree, Header, PodObject, WithTree, views};
 use std::collections::BTreeMap;
 
 pub(super) const API_VERSION: &str = "apps/v1";

@@ -8,28 +8,16 @@ use serde_json::{Value, json};
 use skep_client::{Client, ClientExt, Informer, Recorder, Reference, WriteOptions};
 use skep_object::Object;
 use skep_views::collections::PERSISTENT_VOLUME_CLAIMS;
-use skep_views::{FromTree, Header, ObjectMeta, Pod, Text, View, views};
+use skep_views::pod_details::Volume;
+use skep_views::{FromTree, Header, Pod, PodDetails, View};
 use std::sync::Arc;
 
 const NAME: &str = "ephemeral-volume-controller";
 
-views! {
-    /// A pod with the templates of its ephemeral volumes.
-    struct Templates: View {
-        metadata: ObjectMeta = "metadata",
-        volumes: Box<[Volume]> = "spec" / "volumes",
-    }
-
-    struct Volume {
-        name: Text = "name",
-        template: Option<Value> = "ephemeral" / "volumeClaimTemplate",
-    }
-}
-
 /// The claims for a pod's ephemeral volumes.
-fn ephemeral_claims(Templates { metadata: pod, volumes }: &Templates) -> Vec<Value> {
+fn ephemeral_claims(PodDetails { metadata: pod, spec, .. }: &PodDetails) -> Vec<Value> {
     let claim = |volume: &Volume| {
-        let template = volume.template.as_ref()?;
+        let template = volume.ephemeral.as_ref()?.template.as_ref()?;
         let mut metadata = json!({
             "name": format!("{}-{}", pod.name, volume.name), "namespace": pod.namespace,
             "ownerReferences": [controller_reference("v1", "Pod", &pod.name, &pod.uid)],
@@ -42,7 +30,7 @@ fn ephemeral_claims(Templates { metadata: pod, volumes }: &Templates) -> Vec<Val
         let spec = &template["spec"];
         Some(json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata, "spec": spec}))
     };
-    volumes.iter().filter_map(claim).collect()
+    spec.volumes.iter().filter_map(claim).collect()
 }
 
 struct Controller {
@@ -62,7 +50,7 @@ impl Controller {
             let about = Reference::to("v1", "Pod", &pod);
             self.events.warning(&about, "FailedBinding", format!("ephemeral volume {volume}: {why}"));
         };
-        for claim in ephemeral_claims(&Templates::decode(&pod)) {
+        for claim in ephemeral_claims(&PodDetails::decode(&pod)) {
             let name = Header::from_tree(&claim).metadata.name;
             let collection = PERSISTENT_VOLUME_CLAIMS.within(&*key.namespace);
             if let Some(existing) = self.client.find(&collection.object(&*name)).await? {
@@ -163,7 +151,7 @@ mod tests {
             json!({"metadata": {"labels": {"a": "b"}}, "spec": {"accessModes": ["ReadWriteOnce"]}});
         let pod = json!({"metadata": {"name": "p", "namespace": "n", "uid": "u"}, "spec": {"volumes": [
             {"name": "x", "emptyDir": {}}, {"name": "scratch", "ephemeral": {"volumeClaimTemplate": template}}]}});
-        let claims = ephemeral_claims(&Templates::from_tree(&pod));
+        let claims = ephemeral_claims(&PodDetails::from_tree(&pod));
         assert_eq!(claims.len(), 1);
         assert_eq!(claims[0]["metadata"]["name"], "p-scratch");
         assert_eq!(claims[0]["metadata"]["labels"], json!({"a": "b"}));

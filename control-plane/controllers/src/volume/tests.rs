@@ -132,6 +132,7 @@ fn delayed_claims_are_bound_to_a_volume_accessible_from_the_selected_node() {
     let class = StorageClass {
         provisioner: "kubernetes.io/no-provisioner".into(),
         volume_binding_mode: "WaitForFirstConsumer".into(),
+        ..StorageClass::default()
     };
     let mut local = volume("local", "1Gi");
     local["spec"]["nodeAffinity"] = json!({"required": {"nodeSelectorTerms": [
@@ -173,7 +174,11 @@ fn unmatched_claims_are_annotated_for_their_provisioner() {
             "storageclass.storage.k8s.io \"gold\" not found".into()
         )))
     );
-    let class = StorageClass { provisioner: "example.com/p".into(), volume_binding_mode: "Immediate".into() };
+    let class = StorageClass {
+        provisioner: "example.com/p".into(),
+        volume_binding_mode: "Immediate".into(),
+        ..StorageClass::default()
+    };
     let ClaimAction::Provision(marked, Event(false, "ExternalProvisioning", _)) =
         claim_action(&annotated, &[], Some(&class), None)
     else {

@@ -3,7 +3,7 @@
 //! A server issues further certificates to an account without validating a host again. All Ingresses share one account, since the plan
 //! gives each host to one namespace. Any Gateway may name any host, so the Gateways of each namespace have their own.
 
-use super::certificates::{decoded, new_secret};
+use super::secrets::{decoded, new_secret};
 use anyhow::Context as _;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;

@@ -5,6 +5,7 @@
 
 use super::Controller;
 use super::accounts::Accounts;
+use super::secrets::{decoded, new_secret};
 use anyhow::{Context as _, anyhow};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -15,7 +16,6 @@ use skep_acme::{Account, Certificate, Failure, Fault, Progress, Setback};
 use skep_client::{ClientExt as _, Reference, WriteOptions};
 use skep_controllers::{Key, Outcome};
 use skep_metrics::Exposition;
-use skep_object::well_known::GATEWAY_MANAGED;
 use skep_routes::control::{Order, is_managed};
 use skep_routes::{Kind, Name, pod};
 use skep_views::collections::SECRETS;
@@ -102,16 +102,6 @@ pub fn expose_certificates(out: &mut Exposition) {
     gauge("skep_certificate_order_failures", "Orders for a Secret that have failed in a row.", |known| {
         Some(known.failures.into())
     });
-}
-
-pub(super) fn decoded(secret: &Secret, key: &str) -> Vec<u8> {
-    STANDARD.decode(secret.data.get(key).unwrap_or_default()).unwrap_or_default()
-}
-
-pub(super) fn new_secret(name: &Name, kind: &str, data: Value) -> Value {
-    let labels = json!({GATEWAY_MANAGED.0: GATEWAY_MANAGED.1});
-    let metadata = json!({"namespace": *name.namespace, "name": *name.name, "labels": labels});
-    json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "type": kind, "data": data})
 }
 
 fn remove(map: &mut Value, keys: &[&str]) {

@@ -3,6 +3,7 @@
 
 mod accounts;
 mod certificates;
+mod secrets;
 #[cfg(test)]
 mod tests;
 

@@ -8,7 +8,7 @@ use crate::table::{Proxies, networks};
 use crate::{Name, Problem, pod, rate_limit};
 use http::HeaderName;
 use skep_object::names::dns1123_subdomain;
-use skep_views::{Present, Text, views};
+use skep_views::ingress::ClassSpec;
 
 /// The Secret with the certificate for hosts that have none.
 pub(crate) const DEFAULT_CERTIFICATE: &str = "gateway.skep.dev/default-certificate";
@@ -26,15 +26,6 @@ const PROXY_PROTOCOL: &str = "gateway.skep.dev/proxy-protocol";
 
 /// The words in the names of classes for an inner network.
 pub const INNER: &str = "admin corp int intern internal intranet lan local priv private tailscale vpn";
-
-views! {
-    /// The spec of an IngressClass or a GatewayClass.
-    pub(crate) struct ClassSpec {
-        ingress_controller: Text = "controller",
-        gateway_controller: Text = "controllerName",
-        parameters: Option<Present> = "parametersRef",
-    }
-}
 
 pub(crate) type ClassInput = Input<ClassSpec>;
 

@@ -6,8 +6,8 @@ use crate::table::Upstream;
 use crate::{Name, Problem};
 use serde_json::{Value, json};
 use skep_object::Object;
-use skep_views::service::{Port, ServiceSpec, TargetPort};
-use skep_views::{TextMap, View, views};
+use skep_views::service::{Port, TargetPort};
+use skep_views::{ServiceDetails, View};
 use std::collections::BTreeMap;
 use std::fmt;
 
@@ -19,14 +19,6 @@ const KEEP_UNREACHABLE: (&str, &str) = ("skep.dev/unreachable-nodes", "keep");
 
 /// Traefik reads annotations of Services as well as of Ingresses.
 pub(crate) const TRAEFIK_PREFIX: &str = "traefik.ingress.kubernetes.io/";
-
-views! {
-    /// A Service with all its annotations, which the shared view lacks.
-    struct Annotated: View {
-        annotations: TextMap = "metadata" / "annotations",
-        spec: ServiceSpec = "spec",
-    }
-}
 
 /// How a backend names a port of its Service.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -85,7 +77,8 @@ impl ServicePort {
 impl Service {
     /// The form in which a Service is kept.
     pub(crate) fn reduce(object: &Object) -> Value {
-        let Annotated { annotations: all, spec } = Annotated::decode(object);
+        let ServiceDetails { metadata, spec, .. } = ServiceDetails::decode(object);
+        let all = metadata.annotations;
         let port = |port: &Port| {
             let target = match port.target_port {
                 Some(TargetPort::Number(number)) => u16::try_from(number).ok(),

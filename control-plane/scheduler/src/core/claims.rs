@@ -11,6 +11,8 @@ use skep_object::validation::resources::quantity;
 use skep_object::volume::matching::{NodeRef, candidates, is_accessible, node_affinity};
 use skep_object::well_known::{BIND_COMPLETED, NO_PROVISIONER, SELECTED_NODE};
 use skep_object::{LabelSelector, Meta, Quantity};
+use skep_views::pod::FieldRequirement;
+use skep_views::storage::{StorageCapacity, Topology};
 use skep_views::{FromTree, PersistentVolumeClaim, StorageClass, Text, VolumePhase, views};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -19,29 +21,6 @@ const NO_VOLUMES: &str = "node(s) didn't find available persistent volumes to bi
 const INACCESSIBLE: &str = "node(s) didn't match PersistentVolume's node affinity";
 
 views! {
-    /// A CSIStorageCapacity.
-    pub struct StorageCapacity: View {
-        class: String = "storageClassName",
-        capacity: Option<Quantity> = "capacity",
-        maximum: Option<Quantity> = "maximumVolumeSize",
-        nodes: Value = "nodeTopology",
-    }
-
-    /// A StorageClass, as far as it limits the nodes.
-    struct Topologies {
-        class: String = "metadata" / "name",
-        allowed: Box<[Topology]> = "allowedTopologies",
-    }
-
-    struct Topology {
-        expressions: Box<[Expression]> = "matchLabelExpressions",
-    }
-
-    struct Expression {
-        key: Option<String> = "key",
-        values: Box<[String]> = "values",
-    }
-
     /// A PersistentVolume.
     struct Volume {
         name: String = "metadata" / "name",
@@ -51,14 +30,6 @@ views! {
     /// A PersistentVolumeClaim.
     struct Access {
         modes: Box<[Text]> = "spec" / "accessModes",
-    }
-}
-
-impl StorageCapacity {
-    /// The size of the largest volume that can be provisioned. As upstream, the maximum size of a volume takes precedence over the
-    /// total capacity.
-    pub fn largest_volume(&self) -> Option<Quantity> {
-        self.maximum.or(self.capacity)
     }
 }
 
@@ -148,19 +119,24 @@ impl Provisioning {
     fn new(
         claim: &PersistentVolumeClaim,
         available: impl FnOnce() -> Vec<Candidate>,
-        class: &Value,
+        class: &StorageClass,
         reports_capacity: bool,
     ) -> Self {
-        let Topologies { class, allowed } = Topologies::from_tree(class);
-        let requirement = |row: Expression| Some(Requirement::In(row.key?, row.values.into()));
+        let requirement = |row: &FieldRequirement| {
+            Some(Requirement::In(
+                row.key.non_empty()?.to_owned(),
+                row.values.iter().map(Text::to_string).collect(),
+            ))
+        };
         let topology =
-            |term: Topology| LabelSelector(term.expressions.into_iter().filter_map(requirement).collect());
+            |term: &Topology| LabelSelector(term.expressions.iter().filter_map(requirement).collect());
         let selected = claim.metadata.annotation(SELECTED_NODE);
         Provisioning {
             available: if selected.is_none() { available() } else { Vec::new() },
             selected: selected.map(str::to_owned),
-            topologies: allowed.into_iter().map(topology).collect(),
-            storage: reports_capacity.then(|| (class, claim.spec.requested.unwrap_or_default())),
+            topologies: class.topologies.iter().map(topology).collect(),
+            storage: reports_capacity
+                .then(|| (class.name.to_string(), claim.spec.requested.unwrap_or_default())),
         }
     }
 
@@ -245,17 +221,15 @@ pub fn claim_state(
             ),
         };
     }
-    let view = class.map(StorageClass::from_tree).unwrap_or_default();
+    let class = class.map(StorageClass::from_tree).unwrap_or_default();
     // A claim that already names its volume is bound without waiting for a pod.
-    let Some(class) =
-        class.filter(|_| view.waits_for_consumer() && volume.is_empty() && !claim.class().is_empty())
-    else {
+    if !class.waits_for_consumer() || !volume.is_empty() || claim.class().is_empty() {
         return ClaimState::Blocked("pod has unbound immediate PersistentVolumeClaims".into());
-    };
+    }
     let available = || available(&claim, tree, volumes);
-    match &*view.provisioner {
+    match &*class.provisioner {
         "" | NO_PROVISIONER => ClaimState::Unbound(available()),
-        _ => ClaimState::Provision(Provisioning::new(&claim, available, class, reports_capacity)),
+        _ => ClaimState::Provision(Provisioning::new(&claim, available, &class, reports_capacity)),
     }
 }
 

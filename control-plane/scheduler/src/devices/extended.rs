@@ -7,17 +7,11 @@ use serde_json::{Value, json};
 use skep_client::{DeleteOptions, Patch, WriteOptions};
 use skep_object::device_claims::{CLASS_RESOURCE, EXTENDED, is_extended_claim};
 use skep_object::{Object, Status};
+use skep_views::View;
 use skep_views::collections::{PODS, RESOURCE_CLAIMS};
-use skep_views::{Text, View, views};
+use skep_views::devices::DeviceClass;
 use std::cmp::Reverse;
 use std::sync::Arc;
-
-views! {
-    struct DeviceClass: View {
-        created: Text = "metadata" / "creationTimestamp",
-        resource: Option<Text> = "spec" / "extendedResourceName",
-    }
-}
 
 impl super::DeviceSources {
     /// The DeviceClass that provides an extended resource; the newest if several do.
@@ -25,9 +19,9 @@ impl super::DeviceSources {
         if let Some(name) = resource.strip_prefix(CLASS_RESOURCE) {
             return self.classes.get("", name);
         }
-        let all = self
-            .classes
-            .filter(|class| DeviceClass::decode(class).resource.is_some_and(|its| its == resource));
+        let all = self.classes.filter(|class| {
+            DeviceClass::decode(class).spec.extended_resource.is_some_and(|its| its == resource)
+        });
         all.into_iter()
             .max_by_key(|class| (DeviceClass::decode(class).created, Reverse(class.meta().name.clone())))
     }

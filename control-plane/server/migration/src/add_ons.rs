@@ -1,9 +1,10 @@
 //! The parts of the old cluster that Skep has itself, as tables.
 
-use crate::views::{ApiServiceSpec, Seen, Webhooks};
+use crate::views::SourceObject;
 use skep_object::json::is_deleting;
 use skep_object::well_known::{ENDPOINTS_MANAGED_BY, SERVICE_NAME, SLICE_MANAGED_BY};
-use skep_views::Reference;
+use skep_views::extensions::ApiServiceSpec;
+use skep_views::webhooks::{ServiceReference, WebhookConfiguration};
 
 pub(crate) const SERVICE_LB: &str = "ServiceLB is replaced by the setting `load-balancer: nodes`.";
 pub(crate) const NETWORK: &str =
@@ -76,8 +77,8 @@ pub(crate) fn is_among(patterns: &str, name: &str) -> bool {
 }
 
 /// What replaces an object of a built-in kind, if it is part of such an add-on.
-pub(crate) fn replacement(object: &Seen) -> Option<&'static str> {
-    let key_of = |service: &Reference| format!("{}/{}", service.namespace, service.name);
+pub(crate) fn replacement(object: &SourceObject) -> Option<&'static str> {
+    let key_of = |service: &ServiceReference| format!("{}/{}", service.namespace, service.name);
     let key = match &*object.kind {
         "Deployment" | "DaemonSet" | "Service" | "Endpoints" | "PodDisruptionBudget" => {
             format!("{}/{}", object.namespace(), object.name())
@@ -85,7 +86,7 @@ pub(crate) fn replacement(object: &Seen) -> Option<&'static str> {
         "EndpointSlice" => format!("{}/{}", object.namespace(), object.label(SERVICE_NAME)?),
         "APIService" => key_of(&object.spec::<ApiServiceSpec>().service?),
         "MutatingWebhookConfiguration" | "ValidatingWebhookConfiguration" => {
-            key_of(object.read::<Webhooks>().webhooks.first()?.service.as_ref()?)
+            key_of(object.read::<WebhookConfiguration>().webhooks.first()?.client.service.as_ref()?)
         }
         _ => return None,
     };
@@ -93,7 +94,7 @@ pub(crate) fn replacement(object: &Seen) -> Option<&'static str> {
 }
 
 /// Whether the new cluster makes an object of a built-in kind anew, or has no use for it.
-pub(crate) fn is_made_anew(object: &Seen) -> bool {
+pub(crate) fn is_made_anew(object: &SourceObject) -> bool {
     let (kind, key) = (&*object.kind, format!("{}/{}", object.namespace(), object.name()));
     let is_listed = |(of, patterns): &(&str, &str)| is_among(of, kind) && is_among(patterns, &key);
     OF_CONTROL_PLANE.iter().any(is_listed)

@@ -1,11 +1,12 @@
 //! The flags and configuration of the old cluster's programs, as far as its objects show them. `skep-foreign` judges each.
 
 use crate::add_ons::is_among;
-use crate::views::{PodSpec, Seen};
+use crate::views::SourceObject;
 use crate::{Options, Report, Settings};
 use skep_foreign::{Finding, Program, Translation, Verdict};
 use skep_object::decode::{Format, decode};
 use skep_settings::{Scope, pod_network};
+use skep_views::pod_details::Spec;
 use skep_views::{FromTree, Text, views};
 use std::collections::BTreeMap;
 
@@ -41,7 +42,7 @@ pub(crate) struct Flags {
 
 impl Flags {
     /// Notes what an object of a built-in kind says.
-    pub(crate) fn see(&mut self, object: &Seen, name: &str, report: &mut Report) {
+    pub(crate) fn see(&mut self, object: &SourceObject, name: &str, report: &mut Report) {
         let is_readable = match [&*object.kind, object.namespace(), object.name()] {
             ["Node", ..] => ["k3s", "rke2"].iter().all(|of| self.node(object, of, name, report).is_some()),
             ["ConfigMap", "kube-system", "kubeadm-config" | "kubelet-config" | "kube-proxy"] => {
@@ -59,7 +60,7 @@ impl Flags {
         }
     }
 
-    fn node(&mut self, node: &Seen, program: &str, name: &str, report: &mut Report) -> Option<()> {
+    fn node(&mut self, node: &SourceObject, program: &str, name: &str, report: &mut Report) -> Option<()> {
         let Some(words) = node.annotation(&format!("{program}.io/node-args")) else { return Some(()) };
         let words: Vec<String> = serde_json::from_str(words).ok()?;
         let variables = node.annotation(&format!("{program}.io/node-env")).unwrap_or("{}");
@@ -83,7 +84,7 @@ impl Flags {
         Some(())
     }
 
-    fn documents(&mut self, map: &Seen, name: &str, report: &mut Report) -> Option<()> {
+    fn documents(&mut self, map: &SourceObject, name: &str, report: &mut Report) -> Option<()> {
         for yaml in map.tree["data"].as_object()?.values() {
             let document = decode(yaml.as_str()?.as_bytes(), Format::Yaml).ok()?.value;
             let Document { kind, endpoint } = Document::from_tree(&document);
@@ -103,8 +104,8 @@ impl Flags {
         Some(())
     }
 
-    fn static_pod(&mut self, pod: &Seen, name: &str, report: &mut Report) {
-        let (own_name, spec) = (pod.name(), pod.spec::<PodSpec>());
+    fn static_pod(&mut self, pod: &SourceObject, name: &str, report: &mut Report) {
+        let (own_name, spec) = (pod.name(), pod.spec::<Spec>());
         self.has_proxy |= own_name.starts_with("kube-proxy-");
         let program = match own_name {
             _ if own_name.starts_with("kube-apiserver-") => Program::ApiServer,

@@ -2,12 +2,15 @@
 
 use crate::add_ons::is_among;
 use crate::report::name_of;
-use crate::views::{CiliumConfig, PodSpec, Seen, Volume, Webhook, WebhookRule, Webhooks, Whole, Workload};
+use crate::views::{CiliumConfig, SourceObject, Workload, host_paths, variable};
 use crate::{Report, balancers};
+use serde_json::Value;
 use skep_foreign::replaced;
-use skep_object::json::is_deleting;
-use skep_views::ingress::IngressSpec;
-use skep_views::{Text, views};
+use skep_object::json::{is_deleting, list};
+use skep_views::ingress::{ClassSpec, IngressSpec};
+use skep_views::pod_details::Spec;
+use skep_views::webhooks::{Rule, WebhookConfiguration, WebhookSpec};
+use skep_views::{ConfigMap, PersistentVolume, Text, views};
 
 /// The sources of volumes that the agent mounts, and the other fields of volumes.
 const VOLUME_FIELDS: &str = "configMap csi downwardAPI emptyDir ephemeral hostPath image local nfs persistentVolumeClaim projected \
@@ -48,17 +51,6 @@ views! {
         updated_scheduled: u64 = "updatedNumberScheduled",
     }
 
-    /// The spec of an IngressClass or of a GatewayClass.
-    struct ClassSpec {
-        of_ingresses: Text = "controller",
-        of_gateways: Text = "controllerName",
-    }
-
-    /// The ConfigMap of CoreDNS.
-    struct CoreDns {
-        corefile: Option<String> = "data" / "Corefile",
-    }
-
     /// A Plan of Rancher's system-upgrade-controller.
     struct UpgradePlan {
         image: Text = "spec" / "upgrade" / "image",
@@ -66,22 +58,22 @@ views! {
 }
 
 /// Reports the problems of an object of a built-in kind. `name` is how the report calls it.
-pub(crate) fn of_built_in(object: &Seen, name: &str, report: &mut Report) {
+pub(crate) fn of_built_in(object: &SourceObject, name: &str, report: &mut Report) {
     let kind = &*object.kind;
     // Those with an owner repeat what is said about the owner.
     let is_first = object.owners().all(|owner| !matches!(&*owner.api_version, "apps/v1" | "batch/v1"));
     let pods =
         is_first.then(|| [object.spec(), object.read::<Workload>().pod, object.read::<CronJob>().job.pod]);
-    let volume = (kind == "PersistentVolume").then(|| object.spec::<Whole<Volume>>());
-    let volumes = pods.iter().flatten().flat_map(|pod| &pod.volumes).chain(&volume);
-    for (source, _) in volumes.flat_map(Whole::fields) {
+    let volume = (kind == "PersistentVolume").then(|| &object.tree["spec"]);
+    let volumes = pods.iter().flatten().flat_map(|pod| list(&pod.tree, "volumes")).chain(volume);
+    for (source, _) in volumes.filter_map(Value::as_object).flatten() {
         if !is_among(VOLUME_FIELDS, source) {
             report.problem(&format!("Skep cannot mount volumes of the type {source}. Move their data to the volumes of a CSI driver first."), name);
         }
     }
     for pod in pods.iter().flatten() {
         for (end, message) in CONTAINERD_PATHS {
-            if pod.host_paths().any(|path| path.ends_with(end)) {
+            if host_paths(pod).any(|path| path.ends_with(end)) {
                 report.problem(&format!("{message}{end}. Change these hostPath volumes."), name);
             }
         }
@@ -109,12 +101,12 @@ pub(crate) fn of_built_in(object: &Seen, name: &str, report: &mut Report) {
                         request an address of an AddressPool.";
             report.problem(text, name);
         }
-        "PersistentVolume" if volume.is_some_and(|volume| volume.reclaim_policy == "Recycle") => {
+        "PersistentVolume" if object.read::<PersistentVolume>().spec.reclaim_policy == "Recycle" => {
             report
                 .problem("Skep does not empty volumes with the policy Recycle. Use Retain or Delete.", name);
         }
         "MutatingWebhookConfiguration" | "ValidatingWebhookConfiguration"
-            if object.read::<Webhooks>().webhooks.iter().any(blocks_start) =>
+            if object.read::<WebhookConfiguration>().webhooks.iter().any(blocks_start) =>
         {
             let text = "No pod runs when the new cluster starts, so these webhooks would refuse what it needs to start theirs. Set \
                         their failurePolicy to Ignore before the import, and back when their pods run.";
@@ -134,12 +126,12 @@ const COREFILE: &str =
     "Skep's DNS server reads no Corefile. Move further zones, hosts and forwarders to its settings.";
 
 /// Whether only a program that Skep replaces would obey an object.
-fn is_replaced(group: &str, object: &Seen) -> bool {
+fn is_replaced(group: &str, object: &SourceObject) -> bool {
     replaced::reader(group, &object.kind, object.namespace(), object.name()).is_some()
 }
 
 /// Whether a claim was deleted, and a pod that uses it keeps it. The claim of an ephemeral volume ends with its pod in any case.
-pub(crate) fn is_held_back(claim: &Seen) -> bool {
+pub(crate) fn is_held_back(claim: &SourceObject) -> bool {
     is_deleting(&claim.tree) && claim.owners().all(|owner| owner.kind != "Pod")
 }
 
@@ -148,7 +140,7 @@ fn has_earlier_pods(Rollout { partition, status }: &Rollout) -> bool {
     status.replicas + status.scheduled > status.updated_replicas + partition + status.updated_scheduled
 }
 
-fn has_annotations(ingress: &Seen) -> bool {
+fn has_annotations(ingress: &SourceObject) -> bool {
     ingress
         .metadata
         .annotations
@@ -157,14 +149,16 @@ fn has_annotations(ingress: &Seen) -> bool {
 }
 
 /// The configuration of the cluster's CoreDNS, if a ConfigMap has it.
-pub(crate) fn corefile(map: &Seen) -> Option<String> {
-    map.read::<CoreDns>().corefile.filter(|_| is_among("*kube-system/*coredns", &name_of(map)))
+pub(crate) fn corefile(map: &SourceObject) -> Option<String> {
+    let map = is_among("*kube-system/*coredns", &name_of(map)).then(|| map.read::<ConfigMap>())?;
+    map.data.get("Corefile").map(str::to_owned)
 }
 
 /// Reports an object of any kind that needs the old pod network, which is left out.
-pub(crate) fn without_network(object: &Seen, name: &str, report: &mut Report) {
-    let is_of_cilium =
-        |class: ClassSpec| class.of_ingresses.contains("cilium") || class.of_gateways.contains("cilium");
+pub(crate) fn without_network(object: &SourceObject, name: &str, report: &mut Report) {
+    let is_of_cilium = |class: ClassSpec| {
+        class.ingress_controller.contains("cilium") || class.gateway_controller.contains("cilium")
+    };
     let has_cilium = |spec: IngressSpec| {
         spec.class_name.as_deref().or(object.annotation("kubernetes.io/ingress.class")) == Some("cilium")
     };
@@ -188,22 +182,22 @@ pub(crate) fn without_network(object: &Seen, name: &str, report: &mut Report) {
     }
 }
 
-fn mounts(pod: &PodSpec, patterns: &str) -> bool {
-    pod.host_paths().any(|path| is_among(patterns, path))
+fn mounts(pod: &Spec, patterns: &str) -> bool {
+    host_paths(pod).any(|path| is_among(patterns, path))
 }
 
 /// Whether a workload mounts the folder with the configuration of CNI.
-pub(crate) fn writes_cni(workload: &Seen) -> bool {
+pub(crate) fn writes_cni(workload: &SourceObject) -> bool {
     mounts(&workload.read::<Workload>().pod, "*/cni/net.d */etc/cni")
 }
 
 /// Reports a workload that stays, and expects the folders or the local proxy of the old distribution.
-pub(crate) fn of_kept_plugin(workload: &Seen, name: &str, report: &mut Report) {
+pub(crate) fn of_kept_plugin(workload: &SourceObject, name: &str, report: &mut Report) {
     let pod = workload.read::<Workload>().pod;
     if mounts(&pod, "/var/lib/rancher/*/cni* /var/lib/rancher/*/bin") {
         report.problem("Skep's containerd looks for CNI plugins in /etc/cni/net.d and /opt/cni/bin. Change these hostPath volumes.", name);
     }
-    if pod.variable("KUBERNETES_SERVICE_HOST").is_some_and(|host| is_among("127.0.0.1 localhost", host)) {
+    if variable(&pod, "KUBERNETES_SERVICE_HOST").is_some_and(|host| is_among("127.0.0.1 localhost", host)) {
         let text = "Nodes have no local proxy for the API. Give these the address of a server.";
         report.problem(text, name);
     }
@@ -219,26 +213,28 @@ fn is_customized(corefile: &str) -> bool {
     })
 }
 
-fn blocks_start(webhook: &Webhook) -> bool {
+fn blocks_start(webhook: &WebhookSpec) -> bool {
+    let is_selective = |selector: &Value| selector.as_object().is_some_and(|fields| !fields.is_empty());
     // A selector usually exempts the webhook's own pods.
-    let exempts_pods = !webhook.namespace_selector.is_empty() || webhook.match_conditions.is_some();
-    let blocks = |rule: &WebhookRule| {
-        let is_built_in = |group: &Text| matches!(&**group, "" | "*") || group.ends_with(".k8s.io");
-        let is_needed =
-            |resource: &Text| WRITTEN_AT_START.contains(&&**resource) || resource == "pods" && !exempts_pods;
+    let exempts_pods = is_selective(&webhook.namespaces) || !webhook.conditions.is_empty();
+    let blocks = |rule: &Rule| {
+        let is_built_in = |group: &String| matches!(&**group, "" | "*") || group.ends_with(".k8s.io");
+        let is_needed = |resource: &String| {
+            WRITTEN_AT_START.contains(&&**resource) || resource == "pods" && !exempts_pods
+        };
         rule.operations.iter().any(|operation| matches!(&**operation, "*" | "CREATE" | "UPDATE"))
-            && rule.api_groups.iter().any(is_built_in)
+            && rule.groups.iter().any(is_built_in)
             && rule.resources.iter().any(is_needed)
     };
     webhook.failure_policy != "Ignore"
-        && webhook.service.is_some()
-        && webhook.object_selector.is_empty()
+        && webhook.client.service.is_some()
+        && !is_selective(&webhook.objects)
         && webhook.rules.iter().any(blocks)
 }
 
 /// Reports a custom resource of this group that nothing will act on, and returns whether it is one. `gone` says whether the pod
 /// network and MetalLB are left out.
-pub(crate) fn is_abandoned(group: &str, object: &Seen, gone: [bool; 2], report: &mut Report) -> bool {
+pub(crate) fn is_abandoned(group: &str, object: &SourceObject, gone: [bool; 2], report: &mut Report) -> bool {
     let (kind, name, [network, metallb]) = (&*object.kind, &name_of(object), gone);
     let is_translated = is_among(balancers::KINDS, kind) || (group, kind) == ("metallb.io", "BGPPeer");
     let is_gone = network && replaced::is_of_pod_network(group) || metallb && group.ends_with("metallb.io");

@@ -1,11 +1,11 @@
 //! The network of the old cluster, as far as its objects show it.
 
 use crate::add_ons::{self, is_among};
-use crate::views::{CiliumConfig, Seen, Workload};
+use crate::views::{CiliumConfig, SourceObject, Workload, variable};
 use crate::{Settings, limits};
 use skep_base::cidr::{self, IpNet};
 use skep_views::node::NodeSpec;
-use skep_views::service::ServiceSpec;
+use skep_views::service::{ServiceCidr, ServiceSpec};
 use skep_views::{PodDetails, views};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -19,10 +19,6 @@ views! {
     struct FelixSpec {
         wireguard: bool = "wireguardEnabled",
         bpf: bool = "bpfEnabled",
-    }
-
-    struct ServiceCidrSpec {
-        cidrs: Box<[String]> = "cidrs",
     }
 }
 
@@ -66,7 +62,7 @@ fn after<'a>(text: &'a str, word: &str) -> Option<&'a str> {
 
 impl Network {
     /// Notes what an object of any kind says about the CNI plugin.
-    pub(crate) fn see_plugin(&mut self, object: &Seen) {
+    pub(crate) fn see_plugin(&mut self, object: &SourceObject) {
         let pod = || object.read::<Workload>().pod;
         let (is_encrypted, serves_services) = match [&*object.kind, object.name()] {
             ["Node", _] => {
@@ -84,7 +80,7 @@ impl Network {
                 let FelixSpec { wireguard, bpf } = object.spec();
                 (wireguard, bpf)
             }
-            ["DaemonSet", "weave-net"] => (pod().variable("WEAVE_PASSWORD").is_some(), false),
+            ["DaemonSet", "weave-net"] => (variable(&pod(), "WEAVE_PASSWORD").is_some(), false),
             ["DaemonSet", "antrea-agent"] => {
                 (pod().containers.iter().any(|one| one.name == "antrea-ipsec"), false)
             }
@@ -95,14 +91,15 @@ impl Network {
     }
 
     /// Notes what an object of a built-in kind says.
-    pub(crate) fn see(&mut self, object: &Seen) {
+    pub(crate) fn see(&mut self, object: &SourceObject) {
         let mut state = |name, value: Option<&str>| {
             self.stated.extend(value.filter(|value| !value.is_empty()).map(|value| (name, value.to_owned())));
         };
         match [&*object.kind, object.namespace(), object.name()] {
-            ["ServiceCIDR", _, "kubernetes"] => {
-                state("service-cluster-ip-range", Some(&object.spec::<ServiceCidrSpec>().cidrs.join(",")))
-            }
+            ["ServiceCIDR", _, "kubernetes"] => state(
+                "service-cluster-ip-range",
+                Some(&Vec::from_iter(object.read::<ServiceCidr>().cidrs()).join(",")),
+            ),
             ["ConfigMap", ..] => {
                 state("cluster-domain", after(&limits::corefile(object).unwrap_or_default(), "kubernetes"))
             }

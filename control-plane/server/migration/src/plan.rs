@@ -5,7 +5,7 @@ use crate::flags::Flags;
 use crate::network::Network;
 use crate::report::name_of;
 use crate::source::{Form, Kind};
-use crate::views::{BalancedSpec, PodSpec, Seen, Volume};
+use crate::views::SourceObject;
 use crate::{Options, Record, Report, Settings, add_ons, balancers, limits};
 use anyhow::{Context, Result};
 use bytes::Bytes;
@@ -19,8 +19,11 @@ use skep_object::well_known::{EXCLUDE_FROM_LOAD_BALANCERS as EXCLUDED, PROVISION
 use skep_object::{GroupResource, GroupVersionKind, Object, Status, local_volumes, token_secret};
 use skep_registry::cache::store_key;
 use skep_settings::{default_of, pod_network};
+use skep_views::extensions::Definition;
 use skep_views::node::NodeSpec;
-use skep_views::{Condition, ConditionStatus, FromTree, Header, Pod, Secret, StorageClass, Text, views};
+use skep_views::service::ServiceSpec;
+use skep_views::storage::ClaimSpec;
+use skep_views::{FromTree, Header, Pod, Secret, StorageClass, Text, VolumeDetails, pod_details};
 use std::collections::HashSet;
 
 const LOCAL_PATH: &str = "rancher.io/local-path";
@@ -35,41 +38,6 @@ const TOLERATED: &str =
 const OF_HELM: &str = "wrangler.cattle.io/on-helm-chart-remove wrangler.cattle.io/helm-controller*";
 /// If any node has this label, ServiceLB uses only those with the value `true`.
 const ENABLE_LB: &str = "svccontroller.k3s.cattle.io/enablelb";
-
-views! {
-    /// A CustomResourceDefinition.
-    struct Definition {
-        spec: DefinitionSpec = "spec",
-        conditions: Box<[Condition]> = "status" / "conditions",
-    }
-
-    struct DefinitionSpec {
-        group: String = "group",
-        names: Names = "names",
-        versions: Box<[Version]> = "versions",
-    }
-
-    struct Names {
-        plural: String = "plural",
-        kind: String = "kind",
-    }
-
-    struct Version {
-        name: String = "name",
-        served: bool = "served",
-        storage: bool = "storage",
-    }
-
-    /// A Node, as far as a cloud provider matters.
-    struct Provided {
-        id: Text = "spec" / "providerID",
-    }
-
-    /// A PersistentVolumeClaim.
-    struct Claim {
-        volume_name: Option<String> = "spec" / "volumeName",
-    }
-}
 
 /// An object that is kept and has owners.
 struct Dependent {
@@ -89,7 +57,7 @@ pub(crate) struct Plan {
     /// What replaces the add-ons that are left out.
     add_ons: HashSet<&'static str>,
     /// The objects on which the load balancers depend, as they are stored.
-    of_balancers: Vec<Seen>,
+    of_balancers: Vec<SourceObject>,
     /// The volumes of claims that were deleted.
     endangered: HashSet<String>,
     /// UIDs of the objects that are kept.
@@ -153,7 +121,7 @@ impl Plan {
 
     /// The records for an object in the new store; none if it is left out.
     pub(crate) async fn take(&mut self, kind: &Kind, object: Value) -> Result<Vec<Record>> {
-        let mut object = Seen::new(object);
+        let mut object = SourceObject::new(object);
         let (name, replaces_network) = (name_of(&object), !self.keep_network);
         self.network.see_plugin(&object);
         let is_kept = match &kind.form {
@@ -189,7 +157,7 @@ impl Plan {
             limits::without_network(&object, &name, &mut self.report);
         }
         if balancers::needs(&object) {
-            self.of_balancers.push(Seen::new(object.tree.clone()));
+            self.of_balancers.push(SourceObject::new(object.tree.clone()));
         }
         let (mut resource, mut records, mut tree) = (kind.resource(), Vec::new(), object.tree.take());
         if let Form::BuiltIn(row) = &kind.form {
@@ -218,7 +186,7 @@ impl Plan {
     }
 
     /// Adapts an object of a built-in kind. Returns whether it is kept.
-    fn built_in(&mut self, row: &Resource, object: &mut Seen, name: &str) -> bool {
+    fn built_in(&mut self, row: &Resource, object: &mut SourceObject, name: &str) -> bool {
         self.network.see(object);
         self.flags.see(object, name, &mut self.report);
         let mut replacement = add_ons::replacement(object);
@@ -268,19 +236,20 @@ impl Plan {
     }
 
     /// Notes the kind of a definition. Returns whether Skep needs the definition, since it does not have that kind itself.
-    fn define(&mut self, definition: &mut Seen, is_left_out: bool, name: &str) -> bool {
-        let Definition { spec, conditions } = definition.read();
-        let DefinitionSpec { group, names: Names { plural, kind }, versions } = spec;
+    fn define(&mut self, definition: &mut SourceObject, is_left_out: bool, name: &str) -> bool {
+        let Definition { spec, conditions, .. } = definition.read();
+        let [group, plural, kind] = [&spec.group, &spec.names.plural, &spec.names.kind].map(Text::to_string);
         let resource = GroupResource::new(group.clone(), plural.clone());
         if self.table.rows().any(|row| row.group_resource() == resource) {
             return false;
         }
         self.defined.insert(resource);
-        if is_left_out || Condition::find(&conditions, "Established", ConditionStatus::True).is_none() {
+        if is_left_out || !conditions.iter().any(|one| one.affirms("Established")) {
             return true;
         }
         // The storage version needs no conversion.
-        let Some(version) = versions.iter().filter(|one| one.served).max_by_key(|one| one.storage) else {
+        let Some(version) = spec.versions.iter().filter(|one| one.served).max_by_key(|one| one.storage)
+        else {
             let text = "These definitions serve no version, so their objects cannot be read. Serve one.";
             self.report.problem(text, name);
             return true;
@@ -298,12 +267,12 @@ impl Plan {
     }
 
     /// Changes what refers to the old cluster's programs. Returns whether the object is kept.
-    fn adapt(&mut self, object: &mut Seen, name: &str) -> bool {
+    fn adapt(&mut self, object: &mut SourceObject, name: &str) -> bool {
         let owner = object.controller().map(|owner| format!("{}/{}", owner.api_version, owner.kind));
         let (kind, owner) = (object.kind.clone(), owner.unwrap_or_default());
         match &*kind {
             "Pod" if !object.read::<Pod>().is_finished() => {
-                if object.spec::<PodSpec>().restart_policy != "Always" {
+                if object.spec::<pod_details::Spec>().restart_policy != "Always" {
                     self.report.change("These pods have not finished, and start from the beginning.", name);
                 }
                 object.tree["status"] =
@@ -314,7 +283,7 @@ impl Plan {
             "Node" => {
                 remove(&mut object.tree, "", "status");
                 remove(&mut object.tree, "/metadata", "managedFields");
-                if object.read::<Provided>().id.starts_with("k3s://") {
+                if object.spec::<NodeSpec>().provider_id.starts_with("k3s://") {
                     remove(&mut object.tree, "/spec", "providerID");
                 }
                 for path in ["/metadata/annotations", "/metadata/finalizers", "/spec/taints"] {
@@ -333,7 +302,7 @@ impl Plan {
             }
             "Service"
                 if self.add_ons.contains(add_ons::SERVICE_LB)
-                    && object.spec::<BalancedSpec>().class.is_none() =>
+                    && object.spec::<ServiceSpec>().class.is_none() =>
             {
                 remove(&mut object.tree, "/status/loadBalancer", "ingress");
                 remove(
@@ -351,7 +320,7 @@ impl Plan {
             "PersistentVolume" if object.annotation(PROVISIONED_BY) == Some(LOCAL_PATH) => {
                 object.tree["spec"]["persistentVolumeReclaimPolicy"] = "Retain".into();
                 // A directory that is absent must not be replaced by an empty one.
-                if object.spec::<Volume>().host_path.is_some() {
+                if object.read::<VolumeDetails>().spec.host_path.is_some() {
                     object.tree["spec"]["hostPath"]["type"] = "Directory".into();
                 }
                 let text = "These volumes stay in their directories, also after their claims are deleted. Do not run \
@@ -362,9 +331,9 @@ impl Plan {
                 object.tree["spec"]["persistentVolumeReclaimPolicy"] = "Retain".into();
             }
             "PersistentVolumeClaim" if limits::is_held_back(object) => {
-                self.endangered.insert(object.read::<Claim>().volume_name.unwrap_or_default());
+                self.endangered.insert(object.spec::<ClaimSpec>().volume_name.to_string());
             }
-            "PersistentVolumeClaim" if object.read::<Claim>().volume_name.is_none() => {
+            "PersistentVolumeClaim" if object.spec::<ClaimSpec>().volume_name.is_empty() => {
                 if let Some(annotations) =
                     object.tree.pointer_mut("/metadata/annotations").and_then(Value::as_object_mut)
                 {
@@ -410,14 +379,15 @@ impl Plan {
         let uses_nodes =
             self.add_ons.contains(add_ons::SERVICE_LB) || self.flags.has_service_lb && objects.is_empty();
         let nodes = self.of_balancers.iter().filter(|one| one.kind == "Node");
-        let is_excluded = |node: &Seen| node.label(EXCLUDED).is_some();
+        let is_excluded = |node: &SourceObject| node.label(EXCLUDED).is_some();
         if (uses_nodes || !objects.is_empty()) && nodes.clone().map(is_excluded).min() == Some(true) {
             self.report.problem(&format!("All nodes have the label {EXCLUDED}, so none would serve a load balancer. Remove it from some."), "");
         }
         let are_chosen = nodes.clone().any(|node| node.label(ENABLE_LB).is_some());
         let repels = |one: &Taint| one.effect != "PreferNoSchedule" && !is_among(TOLERATED, &one.key);
-        let is_chosen = |node: &Seen| !are_chosen || node.label(ENABLE_LB) == Some("true");
-        let is_unused = |node: &&Seen| !is_chosen(node) || node.spec::<NodeSpec>().taints.iter().any(repels);
+        let is_chosen = |node: &SourceObject| !are_chosen || node.label(ENABLE_LB) == Some("true");
+        let is_unused =
+            |node: &&SourceObject| !is_chosen(node) || node.spec::<NodeSpec>().taints.iter().any(repels);
         for mut node in nodes.filter(is_unused).filter(|_| uses_nodes).cloned() {
             node.tree["metadata"]["labels"][EXCLUDED] = "".into();
             let text = format!("ServiceLB did not use these nodes, so they get the label {EXCLUDED}.");

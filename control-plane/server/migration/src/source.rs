@@ -2,7 +2,6 @@
 
 use crate::Report;
 use crate::add_ons::is_among;
-use crate::views::ApiServiceSpec;
 use anyhow::{Context, Result, anyhow};
 use bytes::Bytes;
 use http::Method;
@@ -11,7 +10,9 @@ use skep_api::{Resource, ResourceTable};
 use skep_client::net::{MAX_RESPONSE, collect, list_path};
 use skep_client::{Collection, HttpClient, ListOptions};
 use skep_object::{GroupResource, GroupVersion, GroupVersionKind, Status};
-use skep_views::{FromTree, Text, views};
+use skep_views::discovery::{ApiGroups, ApiResources, ServerVersion};
+use skep_views::extensions::ApiService;
+use skep_views::{FromTree, views};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -28,40 +29,6 @@ const PAGE: (RangeInclusive<usize>, usize) = (20..=500, 2 << 20);
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 views! {
-    struct Version {
-        git_version: String = "gitVersion",
-    }
-
-    struct ApiServices {
-        items: Box<[ApiService]> = "items",
-    }
-
-    struct ApiService {
-        spec: ApiServiceSpec = "spec",
-    }
-
-    struct ApiGroups {
-        groups: Box<[ApiGroup]> = "groups",
-    }
-
-    struct ApiGroup {
-        versions: Box<[ApiVersion]> = "versions",
-    }
-
-    struct ApiVersion {
-        group_version: Text = "groupVersion",
-    }
-
-    struct ApiResources {
-        resources: Box<[ApiResource]> = "resources",
-    }
-
-    struct ApiResource {
-        name: Text = "name",
-        kind: String = "kind",
-        verbs: Box<[Text]> = "verbs",
-    }
-
     struct Page {
         token: String = "metadata" / "continue",
     }
@@ -129,14 +96,15 @@ impl Source<'_> {
     }
 
     pub(crate) async fn version(&self) -> Result<String> {
-        Ok(self.document::<Version>("/version").await?.git_version)
+        Ok(self.document::<ServerVersion>("/version").await?.git_version.unwrap_or_default())
     }
 
     /// The kinds that the old server stores, other than those of its CustomResourceDefinitions.
     pub(crate) async fn kinds(&self, table: &ResourceTable, report: &mut Report) -> Result<Vec<Kind>> {
-        let services: ApiServices = self.document("/apis/apiregistration.k8s.io/v1/apiservices").await?;
+        let services: Value = self.document("/apis/apiregistration.k8s.io/v1/apiservices").await?;
         let mut aggregated = BTreeSet::new();
-        for ApiService { spec } in services.items.iter().filter(|one| one.spec.service.is_some()) {
+        let specs = skep_views::items::<ApiService>(&services).into_iter().filter_map(|one| one.spec);
+        for spec in specs.filter(|spec| spec.service.is_some()) {
             let group = &spec.group;
             aggregated.insert(format!("{group}/{}", spec.version));
             if !group.ends_with("metrics.k8s.io") {
@@ -144,10 +112,8 @@ impl Source<'_> {
                 report.change(text, group);
             }
         }
-        let ApiGroups { groups } = self.document("/apis").await?;
-        let versions = groups.iter().flat_map(|group| &group.versions);
-        let versions =
-            versions.map(|version| &*version.group_version).filter(|one| !aggregated.contains(*one));
+        let groups: ApiGroups = self.document("/apis").await?;
+        let versions = groups.versions().filter(|one| !aggregated.contains(*one));
         let mut kinds = BTreeMap::<String, Kind>::new();
         for api_version in std::iter::once("v1").chain(versions) {
             let path =

@@ -2,12 +2,12 @@
 
 use bytes::Bytes;
 use hyper::{Request, StatusCode};
-use serde::Deserialize;
 use skep_client::Informer;
 use skep_http_client::{Client, Limits};
 use skep_object::Object;
 use skep_object::well_known::{GATEWAY_ADMIN_PORT, GATEWAY_LABEL, GATEWAY_NAMESPACE};
 use skep_reports::{Peer, RouteReport};
+use skep_views::{PodDetails, View as _};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,34 +37,11 @@ pub struct Gateway {
     pub node: IpAddr,
 }
 
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Pod {
-    status: Status,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Status {
-    conditions: Option<Vec<Condition>>,
-    #[serde(rename = "podIP")]
-    address: String,
-    #[serde(rename = "hostIP")]
-    node: String,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Condition {
-    r#type: String,
-    status: String,
-}
-
 impl Gateway {
     /// `None` if the pod has no clients. One that is being deleted is not Ready, but serves its clients until they have left.
     fn of(pod: &Object) -> Option<Self> {
-        let Status { conditions, address, node } = pod.read::<Pod>().ok()?.status;
-        let is_ready = conditions.iter().flatten().any(|one| one.r#type == "Ready" && one.status == "True");
+        let details = PodDetails::decode(pod);
+        let (is_ready, address, node) = (details.is_ready(), &details.status.pod_ip, &details.status.host_ip);
         let (admin, node) = (SocketAddr::new(address.parse().ok()?, GATEWAY_ADMIN_PORT), node.parse().ok()?);
         let name = pod.meta().name.to_string();
         (is_ready || pod.meta().deletion_timestamp.is_some()).then_some(Gateway { name, admin, node })

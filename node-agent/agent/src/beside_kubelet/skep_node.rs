@@ -5,7 +5,7 @@ use crate::flags::Flags;
 use crate::plain_http;
 use crate::status::AgentStatus;
 use skep_client::{Client, Collection, HttpClient};
-use skep_views::{Present, Text, View as _, views};
+use skep_views::{FieldManagers, View as _};
 use std::time::Duration;
 
 /// The field manager of what Skep's agent writes: the user agent of its API client.
@@ -14,18 +14,6 @@ const SKEP_AGENT: &str = "skep-agent";
 const PERIOD: Duration = Duration::from_secs(10);
 /// Delay before a failed request is repeated.
 const RETRY: Duration = Duration::from_secs(1);
-
-views! {
-    /// Who has written a Lease.
-    struct LeaseManagers: View {
-        all: Box<[Manager]> = "metadata" / "managedFields",
-    }
-
-    struct Manager {
-        name: Text = "manager",
-        renewal: Option<Present> = "fieldsV1" / "f:spec" / "f:renewTime",
-    }
-}
 
 /// Waits until the node has a kubelet. Until then this agent is ready, because its DaemonSet needs nothing more on this node.
 pub(super) async fn wait_for_kubelet(flags: &Flags, client: &HttpClient) {
@@ -58,7 +46,7 @@ async fn is_skep_node(client: &HttpClient, node: &str) -> bool {
     let mut has_warned = false;
     loop {
         match client.get(&leases.object(node)).await {
-            Ok(lease) => return is_renewed_by_skep(&LeaseManagers::decode(&lease)),
+            Ok(lease) => return is_renewed_by_skep(&FieldManagers::decode(&lease)),
             Err(error) if !std::mem::replace(&mut has_warned, true) => {
                 tracing::warn!(
                     error = %error.message,
@@ -72,8 +60,8 @@ async fn is_skep_node(client: &HttpClient, node: &str) -> bool {
 }
 
 /// Whether Skep's agent was the last one to renew the lease of a node. The agent that runs the pods of a node does so every ten seconds.
-fn is_renewed_by_skep(managers: &LeaseManagers) -> bool {
-    managers.all.iter().any(|manager| manager.renewal.is_some() && manager.name == SKEP_AGENT)
+fn is_renewed_by_skep(managers: &FieldManagers) -> bool {
+    managers.of_field(&["f:spec", "f:renewTime"]).any(|manager| manager.name == SKEP_AGENT)
 }
 
 #[cfg(test)]
@@ -85,7 +73,7 @@ mod tests {
     #[test]
     fn a_node_belongs_to_the_agent_that_renewed_its_lease_last() {
         let lease = |renews: &str, made: &str| {
-            LeaseManagers::from_tree(&json!({"metadata": {"managedFields": [
+            FieldManagers::from_tree(&json!({"metadata": {"managedFields": [
                 {"manager": made, "operation": "Update", "fieldsV1": {"f:spec": {"f:holderIdentity": {}}}},
                 {"manager": renews, "operation": "Update", "fieldsV1": {"f:spec": {"f:renewTime": {}}}},
             ]}}))
@@ -93,6 +81,6 @@ mod tests {
         assert!(is_renewed_by_skep(&lease("skep-agent", "skep-agent")));
         assert!(is_renewed_by_skep(&lease("skep-agent", "kubelet")), "the node had a kubelet before");
         assert!(!is_renewed_by_skep(&lease("kubelet", "skep-agent")), "a kubelet has taken the node over");
-        assert!(!is_renewed_by_skep(&LeaseManagers::from_tree(&json!({"metadata": {"name": "n1"}}))));
+        assert!(!is_renewed_by_skep(&FieldManagers::from_tree(&json!({"metadata": {"name": "n1"}}))));
     }
 }

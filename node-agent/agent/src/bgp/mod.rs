@@ -8,7 +8,6 @@ mod plan;
 use crate::agent::Agent;
 use crate::announce::{ApiAddress, Served};
 use crate::dataplane::DataplaneHandle;
-use crate::node_details::NodeDetails;
 use crate::optional::{self, Objects};
 use crate::status::{AgentStatus, Subject};
 use crate::{host, tasks};
@@ -18,7 +17,7 @@ use skep_bgp::{NextHops, Speaker};
 use skep_client::{Client, Collection, Informer, ListOptions};
 use skep_dataplane::Network;
 use skep_pools::{BgpPeer, GROUP, PASSWORDS_NAME, PASSWORDS_NAMESPACE, PEERS, VERSION};
-use skep_views::View as _;
+use skep_views::{NodeDetails, View as _};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -168,7 +167,7 @@ impl Sessions {
         }
         let pods = node
             .filter(|_| self.has_pod_network && !peers.is_empty())
-            .map(|node| NodeDetails::decode(&node).pod_cidrs());
+            .map(|node| crate::addresses::pod_cidrs(&NodeDetails::decode(&node)));
         let api = self.api.borrow_and_update();
         let destinations = Destinations { served: &served, api: &api, pods: &pods.unwrap_or_default() };
         Some(self.plan.next(peers, &secret.unwrap_or_default(), &destinations))

@@ -169,16 +169,16 @@ fn routes(peer: &BgpPeer, destinations: &Destinations<'_>) -> Routes {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node_details::NodeDetails;
     use serde_json::json;
     use skep_bgp::{Established, Failure};
     use skep_pools::Pool;
     use skep_views::FromTree as _;
+    use skep_views::NodeDetails;
 
     const NOTHING: Destinations<'static> = Destinations { served: &[], api: &[], pods: &[] };
 
     fn pod_cidrs(node: &Value) -> Vec<IpNet> {
-        NodeDetails::from_tree(node).pod_cidrs()
+        crate::addresses::pod_cidrs(&NodeDetails::from_tree(node))
     }
 
     fn peer(name: &str, mut spec: Value) -> Arc<BgpPeer> {

@@ -10,7 +10,6 @@ mod rotation;
 mod trust;
 
 use crate::flags::Flags;
-use crate::node_details::NodeDetails;
 use crate::tasks;
 use anyhow::Context as _;
 use files::Identity;
@@ -22,7 +21,7 @@ use skep_client::Informer;
 use skep_metrics::{Exposition, Kind as Metric};
 use skep_pods::server::tls::{Paths, Tls};
 use skep_pods_host::clock::Clocks;
-use skep_views::View as _;
+use skep_views::{NodeDetails, View as _};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;

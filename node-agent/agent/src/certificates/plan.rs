@@ -1,10 +1,10 @@
 //! Decides which certificates a node needs and when to renew them. Pure functions.
 
-use crate::node_details::NodeDetails;
 use jiff::{SignedDuration, Timestamp};
 use rustls_pki_types::{CertificateDer, pem::PemObject};
 use skep_base::Backoff;
 use skep_object::certificates::signers;
+use skep_views::NodeDetails;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;

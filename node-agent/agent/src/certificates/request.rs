@@ -132,10 +132,10 @@ pub(super) async fn obtain(requests: &dyn Requests, template: &Template) -> anyh
 pub(super) mod tests {
     use super::super::plan::{Certificate, Kind, Names};
     use super::*;
-    use crate::node_details::NodeDetails;
     use parking_lot::Mutex;
     use rcgen::{CertificateSigningRequestParams, Issuer};
     use skep_object::Reason;
+    use skep_views::NodeDetails;
     use std::sync::atomic::{AtomicBool, Ordering};
 
     /// Signs requests when they are read for the first time, or denies them.

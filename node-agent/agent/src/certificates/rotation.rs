@@ -2,7 +2,6 @@
 
 use super::plan::{self, Kind, Names, Template};
 use super::{Certificates, files, trust};
-use crate::node_details::NodeDetails;
 use crate::tasks;
 use anyhow::{Context as _, ensure};
 use serde_json::json;
@@ -10,7 +9,7 @@ use skep_client::node_keys::{ANSWER, Request, Task};
 use skep_client::{Client, Collection, Config, Informer, KUBECONFIG_INTERVAL, Patch, WriteOptions};
 use skep_pods::server::tls::Tls;
 use skep_pods_volumes::Volumes;
-use skep_views::FromTree as _;
+use skep_views::{FromTree as _, NodeDetails};
 use std::sync::Arc;
 
 const KINDS: [Kind; 3] = [Kind::Client, Kind::Serving, Kind::Dns];

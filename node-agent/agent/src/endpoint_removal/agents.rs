@@ -1,7 +1,6 @@
 //! Asks the agents of other nodes whether their Service maps have reached a revision.
 
 use super::plan::{Answer, SILENCE, agent_of};
-use crate::node_details::NodeDetails;
 use crate::tasks;
 use bytes::Bytes;
 use futures::StreamExt as _;
@@ -11,7 +10,7 @@ use skep_client::compact::applied_path;
 use skep_client::net::collect;
 use skep_client::{Config, HttpClient};
 use skep_object::Object;
-use skep_views::View as _;
+use skep_views::{NodeDetails, View as _};
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;

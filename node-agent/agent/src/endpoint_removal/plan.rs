@@ -1,9 +1,8 @@
 //! What EndpointSlices, Node objects and answers of other agents mean for a pod that is being deleted. Pure functions.
 
-use crate::node_details::NodeDetails;
 use skep_object::well_known::SLICE_MANAGED_BY;
 use skep_views::endpoints::Endpoint;
-use skep_views::{Condition, ConditionStatus, EndpointSlice};
+use skep_views::{EndpointSlice, NodeDetails};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -45,8 +44,7 @@ pub(super) fn removal(slices: &[(u64, EndpointSlice)], uid: &str) -> Option<u64>
 
 /// The address of a node's agent; `None` if the node is not Ready.
 pub(super) fn agent_of(node: &NodeDetails) -> Option<SocketAddr> {
-    Condition::find(&node.status.conditions, "Ready", ConditionStatus::True)?;
-    let port = node.status.agent_port.filter(|port| *port > 0)?;
+    let port = node.status.agent_port.filter(|port| *port > 0 && node.is_ready())?;
     Some(SocketAddr::new(*node.ips_in_cluster().first()?, port))
 }
 

@@ -4,12 +4,11 @@
 //! address of their IPv4 CIDR. Beside another CNI plugin, which may assign any address, the EndpointSlices tell where pods run, and the
 //! node's own address is probed for them.
 
-use crate::node_details::NodeDetails;
 use crate::routes::PodRanges;
 use skep_client::Change;
 use skep_dataplane::Network;
 use skep_object::Object;
-use skep_views::{EndpointSlice, View as _};
+use skep_views::{EndpointSlice, NodeDetails, View as _};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 

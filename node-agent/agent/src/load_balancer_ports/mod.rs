@@ -3,17 +3,16 @@
 
 mod plan;
 
-use crate::node_details::NodeDetails;
 use crate::services::Informers;
 use crate::trace::sockets::server;
 use plan::{PortStates, answers};
 use serde_json::{Value, json};
 use skep_client::{Change, Client, Collection, Patch, WriteOptions};
 use skep_dataplane::Protocol;
-use skep_dataplane::hostports::{Pod, host_ports};
+use skep_dataplane::hostports::host_ports;
 use skep_object::Object;
 use skep_object::load_balancer::{PORTS, port_name, ports_of, read_ports, render_ports, uses_default};
-use skep_views::FromTree as _;
+use skep_views::{FromTree as _, NodeDetails, PodDetails, View as _};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, read_to_string};
 use std::io::{BufRead, BufReader};
@@ -108,8 +107,8 @@ fn used_ports(node: &Value, informers: &Informers) -> BTreeSet<String> {
     let mut used: BTreeSet<String> =
         servers.map(|(bound, protocol)| port_name(bound.port().into(), protocol)).collect();
     used.extend(sctp_ports().into_iter().map(|port| port_name(port, "SCTP")));
-    let pods: Vec<Pod> = informers.pods.list().iter().filter_map(|pod| pod.decode().ok()).collect();
-    let host_ports = host_ports(&pods).into_iter();
+    let pods = informers.pods.list().into_iter();
+    let host_ports = pods.flat_map(|pod| host_ports(&PodDetails::decode(&pod)));
     let host_ports = host_ports.filter(|port| port.host_ip.is_none_or(|ip| answers(ip, &node)));
     used.extend(host_ports.map(|port| port_name(port.host_port.into(), protocol_name(port.protocol))));
     used

@@ -64,9 +64,9 @@ pub(super) fn answers(bound: IpAddr, node: &BTreeSet<IpAddr>) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node_details::NodeDetails;
     use serde_json::json;
     use skep_views::FromTree as _;
+    use skep_views::NodeDetails;
 
     fn ports(names: &[&str]) -> BTreeSet<String> {
         names.iter().map(|name| (*name).to_owned()).collect()

@@ -3,19 +3,12 @@
 
 use skep_object::Object;
 use skep_reports::Mesh;
-use skep_views::{TextMap, views};
+use skep_views::{PodDetails, TextMap, View as _};
 
 /// The annotation that decides, with one of these values.
 const ANNOTATION: &str = "skep.dev/service-translation";
 const PACKET: &str = "packet";
 const SOCKET: &str = "socket";
-
-views! {
-    struct PodFields: View {
-        annotations: TextMap = "metadata" / "annotations",
-        host_network: bool = "spec" / "hostNetwork",
-    }
-}
 
 /// Where addresses of Services are translated for a pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,8 +22,8 @@ pub(super) struct Mode {
 impl Mode {
     /// Reads a Pod; `None` for one in the host's network, whose sockets are the node's.
     pub(super) fn of(pod: &Object) -> Option<Self> {
-        let PodFields { annotations, host_network } = pod.read().ok()?;
-        (!host_network).then(|| Self::decide(&annotations))
+        let PodDetails { metadata, spec, .. } = PodDetails::decode(pod);
+        (!spec.host_network).then(|| Self::decide(&metadata.annotations))
     }
 
     fn decide(annotations: &TextMap) -> Self {

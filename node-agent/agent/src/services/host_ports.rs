@@ -2,7 +2,8 @@
 
 use skep_client::Change;
 use skep_dataplane::HostPort;
-use skep_dataplane::hostports::{Pod, host_ports};
+use skep_dataplane::hostports::host_ports;
+use skep_views::{PodDetails, View as _};
 use std::collections::BTreeMap;
 
 /// Host ports by namespace and name of their pod.
@@ -14,8 +15,8 @@ impl PodPorts {
     pub(super) fn changed(&mut self, change: &Change) {
         let Some(latest) = change.latest() else { return };
         let key = (latest.meta().namespace.clone(), latest.meta().name.clone());
-        let pod = change.new.as_ref().and_then(|pod| pod.read::<Pod>().ok());
-        match pod.map(|pod| host_ports([&pod])).filter(|ports| !ports.is_empty()) {
+        let pod = change.new.as_deref().map(PodDetails::decode);
+        match pod.map(|pod| host_ports(&pod)).filter(|ports| !ports.is_empty()) {
             Some(ports) => drop(self.0.insert(key, ports)),
             None => drop(self.0.remove(&key)),
         }

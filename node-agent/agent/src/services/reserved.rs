@@ -1,11 +1,10 @@
 //! Keeps `externalIPs` and the addresses in a status from taking the ports by which the cluster's machines are reached. Whoever may write a Service chooses these
 //! addresses, and this node would redirect the connections of its pods and programs to them.
 
-use crate::node_details::NodeDetails;
 use skep_client::Informer;
 use skep_dataplane::{PortSpec, ServiceSpec};
 use skep_object::load_balancer::{RESERVED, port_name};
-use skep_views::View as _;
+use skep_views::{NodeDetails, View as _};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -7,7 +7,6 @@ use super::route::{self, PeerNode, Reachability, Route};
 use super::translation::{self, Target};
 use super::{Endpoint, Tracer, lasting, text};
 use crate::addresses::{NodeIps, subnet};
-use crate::node_details::NodeDetails;
 use crate::role::Role;
 use skep_dataplane::trace::{
     Client, Direction, DryRun, FirstPacket, LiveMaps, PodConnection, planned_backends,
@@ -16,7 +15,7 @@ use skep_dataplane::{PodAttachment, Protocol};
 use skep_object::Object;
 use skep_reports::{TraceReport, TraceStep};
 use skep_settings::pod_network::NetworkMode;
-use skep_views::View as _;
+use skep_views::{NodeDetails, View as _};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 

@@ -2,12 +2,11 @@
 
 use super::{Tracer, text};
 use crate::addresses::NodeIps;
-use crate::node_details::NodeDetails;
 use skep_dataplane::Forwarding;
 use skep_dataplane::trace::{FirstPacket, LiveMaps};
 use skep_firewall::{Connection, Flow, Machine, Port, Rules, interface_of};
 use skep_reports::TraceStep;
-use skep_views::View as _;
+use skep_views::{NodeDetails, View as _};
 
 const STAGE: &str = "firewall";
 

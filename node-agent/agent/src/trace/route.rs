@@ -1,13 +1,12 @@
 //! Explains how packets get from this node to an address.
 
-use crate::addresses::parse_subnet;
-use crate::node_details::NodeDetails;
+use crate::addresses::{parse_subnet, pod_cidrs};
 use futures::TryStreamExt as _;
 use netlink_packet_route::route::{RouteAttribute, RouteType};
 use rtnetlink::RouteMessageBuilder;
 use serde_json::Value;
 use skep_reports::{Problem, TraceOutcome, TraceStep, UnreachablePeer};
-use skep_views::{ConditionStatus, FromTree as _};
+use skep_views::{ConditionStatus, FromTree as _, NodeDetails};
 use skep_wireguard::key;
 use std::net::IpAddr;
 
@@ -67,11 +66,11 @@ impl PeerNode {
     /// The node of this API object, if the address is its own or in its pod CIDR.
     pub(super) fn with_address(node: &Value, ip: IpAddr) -> Option<Self> {
         let details = NodeDetails::from_tree(node);
-        let mut ranges = details.pod_cidrs().into_iter().chain(parse_subnet(&details.spec.pod_cidr));
+        let mut ranges = pod_cidrs(&details).into_iter().chain(parse_subnet(&details.spec.pod_cidr));
         if !ranges.any(|range| range.contains(&ip)) && !details.ips().any(|own| own == ip) {
             return None;
         }
-        let trouble = match details.readiness() {
+        let trouble = match details.ready_condition() {
             Some(ready) if ready.status == ConditionStatus::True => None,
             Some(ready) if ready.message.is_empty() => Some("no reason is given".to_owned()),
             Some(ready) => Some(ready.message.to_string()),

@@ -6,7 +6,9 @@ use skep_base::cidr::{self, IpNet};
 use skep_reports::{FlowHistory, ServiceName, Workload};
 use skep_views::pod_details::{self, ContainerStatus};
 use skep_views::service::ServiceSpec;
-use skep_views::{Condition, Event, FromTree as _, NodeDetails, ObjectMeta, PodDetails, TextMap};
+use skep_views::{
+    Condition, Event, FromTree as _, NodeDetails, ObjectMeta, PodDetails, ServiceDetails, TextMap,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
@@ -182,8 +184,8 @@ impl Namespace {
                 self.pods.insert(pod.name.clone(), pod);
             }
             "services" => {
-                let NamedService { name, spec } = NamedService::from_tree(object);
-                self.services.insert(name, spec);
+                let ServiceDetails { metadata, spec, .. } = ServiceDetails::from_tree(object);
+                self.services.insert(metadata.name.to_string(), spec);
             }
             "events" => {
                 let event = Event::from_tree(object);
@@ -195,11 +197,6 @@ impl Namespace {
 }
 
 skep_views::views! {
-    struct NamedService {
-        name: String = "metadata" / "name",
-        spec: ServiceSpec = "spec",
-    }
-
     /// A ReplicaSet or ControllerRevision.
     struct RevisionObject {
         metadata: ObjectMeta = "metadata",
@@ -303,7 +300,9 @@ impl Pod {
 impl Container {
     /// A container that `restarts_always` is not expected to exit, whatever the code.
     fn read(spec: Option<&pod_details::Container>, status: &ContainerStatus, restarts_always: bool) -> Self {
-        let limit = |resource| spec.and_then(|spec| spec.limits.get(resource)).unwrap_or_default().to_owned();
+        let limit = |resource| {
+            spec.and_then(|spec| spec.resources.limits.get(resource)).unwrap_or_default().to_owned()
+        };
         let exit = status.last_exit().map(|ended| Exit {
             is_out_of_memory: ended.reason == "OOMKilled",
             code: ended.exit_code,

@@ -6,114 +6,44 @@
 
 use std::net::IpAddr;
 
-use serde::Deserialize;
+use skep_views::PodDetails;
+use skep_views::pod::ContainerPort;
 
 use crate::model::{HostPort, Protocol};
 
-/// The fields of a Pod (core/v1) that are used here.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default)]
-pub struct Pod {
-    metadata: Metadata,
-    spec: PodFields,
-    status: PodStatus,
+fn addresses(pod: &PodDetails) -> Vec<IpAddr> {
+    let all: Vec<IpAddr> = pod.status.pod_ips.iter().filter_map(|one| one.ip.parse().ok()).collect();
+    if all.is_empty() { Vec::from_iter(pod.status.pod_ip.parse::<IpAddr>().ok()) } else { all }
 }
 
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default)]
-struct Metadata {
-    namespace: String,
-    name: String,
-}
-
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct PodFields {
-    host_network: Option<bool>,
-    containers: Vec<Container>,
-    init_containers: Option<Vec<Container>>,
-}
-
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct Container {
-    restart_policy: Option<String>,
-    ports: Option<Vec<ContainerPort>>,
-}
-
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct ContainerPort {
-    container_port: i32,
-    host_port: Option<i32>,
-    #[serde(rename = "hostIP")]
-    host_ip: Option<String>,
-    protocol: Option<String>,
-}
-
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct PodStatus {
-    phase: Option<String>,
-    #[serde(rename = "podIP")]
-    pod_ip: Option<String>,
-    #[serde(rename = "podIPs")]
-    pod_ips: Option<Vec<PodIp>>,
-}
-
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default)]
-struct PodIp {
-    ip: String,
-}
-
-impl Pod {
-    fn addresses(&self) -> Vec<IpAddr> {
-        let all: Vec<IpAddr> =
-            self.status.pod_ips.iter().flatten().filter_map(|p| p.ip.parse().ok()).collect();
-        if all.is_empty() {
-            self.status.pod_ip.iter().filter_map(|ip| ip.parse().ok()).collect()
-        } else {
-            all
-        }
-    }
-}
-
-/// The host ports of these pods of the node.
-pub fn host_ports<'a>(pods: impl IntoIterator<Item = &'a Pod>) -> Vec<HostPort> {
-    let mut ports: Vec<HostPort> = pods.into_iter().flat_map(of_pod).collect();
-    ports.sort();
-    ports
-}
-
-fn of_pod(pod: &Pod) -> Vec<HostPort> {
-    let ended = matches!(pod.status.phase.as_deref(), Some("Succeeded" | "Failed"));
-    if pod.spec.host_network == Some(true) || ended {
+/// The host ports of a pod of the node, sorted.
+pub fn host_ports(pod: &PodDetails) -> Vec<HostPort> {
+    if pod.spec.host_network || pod.is_finished() {
         return Vec::new();
     }
-    let sidecars = pod.spec.init_containers.iter().flatten();
-    let sidecars = sidecars.filter(|c| c.restart_policy.as_deref() == Some("Always"));
-    let ports = pod.spec.containers.iter().chain(sidecars).flat_map(|c| c.ports.iter().flatten());
-    let addresses = pod.addresses();
-    ports.flat_map(|port| addresses.iter().filter_map(|addr| of_port(pod, port, *addr))).collect()
+    let (ports, addresses) = (pod.long_running().flat_map(|container| &container.ports), addresses(pod));
+    let mut all: Vec<HostPort> =
+        ports.flat_map(|port| addresses.iter().filter_map(|addr| of_port(pod, port, *addr))).collect();
+    all.sort();
+    all
 }
 
-fn of_port(pod: &Pod, port: &ContainerPort, addr: IpAddr) -> Option<HostPort> {
-    let host_ip = match port.host_ip.as_deref() {
-        None | Some("") => None,
+fn of_port(pod: &PodDetails, port: &ContainerPort, addr: IpAddr) -> Option<HostPort> {
+    let host_ip = match port.host_ip.non_empty() {
+        None => None,
         Some(text) => Some(text.parse::<IpAddr>().ok()?),
     };
     if host_ip.is_some_and(|ip| ip.is_ipv4() != addr.is_ipv4()) {
         return None;
     }
     Some(HostPort {
-        namespace: pod.metadata.namespace.clone(),
-        name: pod.metadata.name.clone(),
+        namespace: pod.metadata.namespace.to_string(),
+        name: pod.metadata.name.to_string(),
         host_ip: host_ip.filter(|ip| !ip.is_unspecified()),
-        host_port: port.host_port.and_then(|p| u16::try_from(p).ok()).filter(|p| *p != 0)?,
-        protocol: Protocol::from_api(port.protocol.as_deref())?,
+        host_port: Some(port.host_port).filter(|p| *p != 0)?,
+        protocol: Protocol::from_api(port.protocol.non_empty())?,
         addr,
-        port: u16::try_from(port.container_port).ok()?,
+        port: port.container_port,
     })
 }
 
@@ -121,15 +51,16 @@ fn of_port(pod: &Pod, port: &ContainerPort, addr: IpAddr) -> Option<HostPort> {
 mod tests {
     use super::*;
     use serde_json::{Value, json};
+    use skep_views::FromTree as _;
 
     fn of(spec: Value, status: Value) -> Vec<String> {
         let object = json!({"metadata": {"namespace": "ns", "name": "p"}, "spec": spec, "status": status});
-        let pod: Pod = serde_json::from_value(object).unwrap();
+        let pod = PodDetails::from_tree(&object);
         let shown = |p: HostPort| {
             let host = p.host_ip.map_or("*".to_owned(), |ip| ip.to_string());
             format!("{host}:{}/{:?} -> {}:{}", p.host_port, p.protocol, p.addr, p.port)
         };
-        host_ports([&pod]).into_iter().map(shown).collect()
+        host_ports(&pod).into_iter().map(shown).collect()
     }
 
     fn running() -> Value {

@@ -12,7 +12,8 @@ use skep_object::pod::refs;
 use skep_object::{Object, Status};
 use skep_pods_host::clock::Clocks;
 use skep_pods_lifecycle::pod::resize::{IN_PROGRESS, PENDING};
-use skep_views::{Header, ObjectMeta, Secret, TextMap, View, views};
+use skep_views::accounts::{TokenRequest, TokenStatus};
+use skep_views::{ConfigMap, Header, ObjectMeta, Secret, View, views};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -21,23 +22,6 @@ use std::time::{Duration, Instant};
 views! {
     struct RuntimeClass: View {
         handler: String = "handler",
-    }
-
-    struct TokenRequest: View {
-        created: Option<Timestamp> = "metadata" / "creationTimestamp",
-        seconds: Option<i64> = "spec" / "expirationSeconds",
-        status: TokenStatus = "status",
-    }
-
-    struct TokenStatus {
-        token: String = "token",
-        expires: Option<Timestamp> = "expirationTimestamp",
-    }
-
-    /// The contents of a ConfigMap or a Secret.
-    struct Contents: View {
-        data: TextMap = "data",
-        binary_data: TextMap = "binaryData",
     }
 }
 
@@ -220,7 +204,7 @@ impl Api {
                 }
             }
         };
-        object.map(|o| decode_data(kind, &Contents::decode(&o))).transpose()
+        object.map(|o| decode_data(kind, &ConfigMap::decode(&o))).transpose()
     }
 
     /// Has the ConfigMaps and Secrets of a pod read again before they are used next, if the API server answers.
@@ -272,9 +256,9 @@ impl Api {
         let target = Collection::core("serviceaccounts").item(ns, account).sub("token");
         let answer = self.client.create_subresource(&target, body, &WriteOptions::default()).await?;
         let answer = TokenRequest::decode(&answer);
-        let (TokenStatus { token, expires }, issued) = (answer.status, answer.created);
+        let (TokenStatus { token, expires }, issued) = (answer.status, answer.metadata.creation_timestamp);
         // The server may shorten the life. Only its own clock tells by how much.
-        let granted = SignedDuration::from_secs(answer.seconds.unwrap_or(seconds));
+        let granted = SignedDuration::from_secs(answer.spec.seconds.unwrap_or(seconds));
         let life = expires.zip(issued).map_or(granted, |(expires, issued)| expires.duration_since(issued));
         let expires = expires.or_else(|| Timestamp::now().checked_add(life).ok()).unwrap_or(Timestamp::MAX);
         if token.is_empty() {
@@ -392,7 +376,8 @@ fn retain_used(cache: &mut Cache, used: &HashSet<CacheKey>, now: Instant) {
     cache.retain(|key, cached| used.contains(key) || now.duration_since(cached.at) < CACHE_TTL);
 }
 
-fn decode_data(kind: ObjectKind, contents: &Contents) -> Result<BTreeMap<String, Vec<u8>>, Status> {
+/// A Secret is read as a ConfigMap, since its `data` has the same form.
+fn decode_data(kind: ObjectKind, contents: &ConfigMap) -> Result<BTreeMap<String, Vec<u8>>, Status> {
     use base64::Engine;
     let mut out = BTreeMap::new();
     let decode = |s: &str| base64::engine::general_purpose::STANDARD.decode(s).map_err(Status::internal);

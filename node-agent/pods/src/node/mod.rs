@@ -8,7 +8,7 @@ use crate::eviction::core::Signal;
 use crate::eviction::core::thresholds::Policy;
 use crate::node::core::health::{Health, conditions, of_runtime, own_conditions};
 use crate::node::core::registration::Registration;
-use crate::node::core::reported::{Lease, ReportedStatus};
+use crate::node::core::reported::ReportedStatus;
 use crate::pressure::{Condition, NodePressure};
 use futures::future::BoxFuture;
 use jiff::Timestamp;
@@ -26,7 +26,7 @@ use skep_pods_lifecycle::pod::resources::is_extended_resource;
 use skep_pods_lifecycle::pod::runtime_features::RuntimeFeatures;
 use skep_pods_lifecycle::pod::sandbox::Node;
 use skep_pods_runtime::cri::Runtime;
-use skep_views::{ConditionStatus, FromTree, Header, ObjectMeta, View};
+use skep_views::{ConditionStatus, FieldManagers, FromTree, Header, ObjectMeta, View};
 use std::hash::{BuildHasher, Hasher, RandomState};
 use std::path::Path;
 use std::sync::Arc;
@@ -492,7 +492,7 @@ fn marked_unreachable(nodes: &Informer) -> Arc<Notify> {
 
 /// The time by the API server's clock at which a lease was renewed.
 fn time_of_renewal(lease: &Value) -> Option<Timestamp> {
-    Lease::from_tree(lease).managers.iter().find(|manager| manager.renewal.is_some())?.time
+    FieldManagers::from_tree(lease).of_field(&["f:spec", "f:renewTime"]).next()?.time
 }
 
 /// The lease of a node. It belongs to the Node object, so that it is removed together with that.

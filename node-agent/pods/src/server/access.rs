@@ -9,7 +9,8 @@ use skep_client::{Collection, WriteOptions};
 use skep_macros::dyn_async;
 use skep_object::Status;
 use skep_pods_api_client::Api;
-use skep_views::{View, views};
+use skep_views::View;
+use skep_views::accounts::{Review, ReviewStatus};
 use std::collections::HashMap;
 use std::hash::Hash;
 use std::net::IpAddr;
@@ -128,35 +129,13 @@ pub trait Reviews: Send + Sync + 'static {
     async fn access(&self, user: &User, verb: &str, subresource: &str) -> Result<bool, Status>;
 }
 
-views! {
-    struct TokenReview: View {
-        status: TokenStatus = "status",
-    }
-
-    struct TokenStatus {
-        authenticated: bool = "authenticated",
-        user: ReviewedUser = "user",
-    }
-
-    struct ReviewedUser {
-        name: String = "username",
-        uid: String = "uid",
-        groups: Box<[String]> = "groups",
-        extra: Option<Value> = "extra",
-    }
-
-    struct AccessReview: View {
-        allowed: bool = "status" / "allowed",
-    }
-}
-
 #[dyn_async]
 impl Reviews for Api {
     async fn token(&self, token: &str) -> Result<Option<User>, Status> {
         let reviews = Collection::of("authentication.k8s.io", "v1", "tokenreviews");
         let body = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview", "spec": {"token": token}});
         let answer = self.client().create(&reviews, body, &WriteOptions::default()).await?;
-        let TokenStatus { authenticated, user } = TokenReview::decode(&answer).status;
+        let ReviewStatus { authenticated, user, .. } = Review::decode(&answer).status;
         let extra = user.extra.map(|extra| extra.to_string()).unwrap_or_default();
         Ok(authenticated.then(|| User { name: user.name, uid: user.uid, groups: user.groups.into(), extra }))
     }
@@ -179,7 +158,7 @@ impl Reviews for Api {
         let body =
             json!({"apiVersion": "authorization.k8s.io/v1", "kind": "SubjectAccessReview", "spec": spec});
         let answer = self.client().create(&reviews, body, &WriteOptions::default()).await?;
-        Ok(AccessReview::decode(&answer).allowed)
+        Ok(Review::decode(&answer).status.allowed)
     }
 }
 

@@ -3,11 +3,11 @@
 use super::{Volumes, disk};
 use crate::core::csi::expansion::{Failure, begun, due, failed, finished, requested};
 use crate::core::persistent::ClaimedVolume;
-use crate::core::views::{Claim, VolumeDetails};
+use crate::core::views::Claim;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use skep_pods_lifecycle::pod::sandbox::id;
-use skep_views::FromTree;
+use skep_views::{FromTree, VolumeDetails};
 use std::fs;
 use std::os::unix::fs::FileTypeExt;
 use std::path::Path;

@@ -1,13 +1,14 @@
 //! The configured policies and bindings. A policy is read and compiled once for each of its versions.
 
 use crate::compilation::{Compilation, Compiled};
-use crate::webhooks::configuration::{Constraints, Expression, GROUP, Matching, Step};
+use crate::webhooks::configuration::{Constraints, GROUP, Matching, Step};
 use serde_json::Value;
 use skep_api::custom::rules::Compiler;
 use skep_api::expressions::ResultType;
 use skep_api::expressions::policies::{PolicyExpression, PolicyProgram};
 use skep_object::{GroupVersion, GroupVersionKind, LabelSelector, Object, Reason};
 use skep_registry::cache::Index;
+use skep_views::webhooks::Expression;
 use skep_views::{Text, View as _, views};
 use std::collections::BTreeMap;
 use std::sync::Arc;

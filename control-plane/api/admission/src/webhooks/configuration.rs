@@ -7,7 +7,8 @@ use skep_api::expressions::conditions::RequestCondition;
 use skep_dial::webhook::Target;
 use skep_object::{LabelSelector, Object};
 use skep_registry::cache::Index;
-use skep_views::{FromTree as _, Text, View as _, views};
+use skep_views::webhooks::{Rule, WebhookConfiguration, WebhookSpec};
+use skep_views::{Text, View as _, views};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,52 +28,13 @@ pub(crate) enum Step {
 }
 
 views! {
-    /// A rule: the requests that a webhook or policy wants to see.
-    pub(crate) struct Rule {
-        /// `CREATE`, …; `*` means all.
-        operations: Box<[String]> = "operations",
-        /// `*` means all.
-        groups: Box<[String]> = "apiGroups",
-        /// `*` means all.
-        versions: Box<[String]> = "apiVersions",
-        /// `RESOURCE` or `RESOURCE/SUBRESOURCE`; each part may be `*`.
-        resources: Box<[String]> = "resources",
-        /// `Cluster`, `Namespaced`, or `*` for both.
-        scope: String = "scope",
-        /// Empty means all.
-        names: Box<[String]> = "resourceNames",
-    }
-
-    /// The fields that become [`Constraints`].
+    /// `matchConstraints` of a policy, or `matchResources` of a binding.
     pub(crate) struct Matching {
-        of_webhook: Box<[Rule]> = "rules",
-        of_policy: Box<[Rule]> = "resourceRules",
+        rules: Box<[Rule]> = "resourceRules",
         excluded: Box<[Rule]> = "excludeResourceRules",
         match_policy: Text = "matchPolicy",
         namespaces: Value = "namespaceSelector",
         objects: Value = "objectSelector",
-    }
-
-    /// A match condition or a variable.
-    pub(crate) struct Expression {
-        name: String = "name",
-        text: String = "expression",
-    }
-
-    struct Configuration: View {
-        /// They stay trees, since each is both a [`Matching`] and a [`WebhookSpec`].
-        webhooks: Box<[Value]> = "webhooks",
-    }
-
-    struct WebhookSpec {
-        name: String = "name",
-        conditions: Box<[Expression]> = "matchConditions",
-        client: Value = "clientConfig",
-        timeout_seconds: Option<u64> = "timeoutSeconds",
-        review_versions: Box<[String]> = "admissionReviewVersions",
-        side_effects: String = "sideEffects",
-        failure_policy: Text = "failurePolicy",
-        reinvocation_policy: Text = "reinvocationPolicy",
     }
 }
 
@@ -94,21 +56,16 @@ pub(crate) struct Constraints {
 }
 
 impl Constraints {
-    fn of_webhook(matching: Matching) -> Self {
+    /// The constraints of a policy or binding.
+    pub(crate) fn of_policy(matching: Matching) -> Self {
         Constraints {
-            rules: matching.of_webhook,
+            rules: matching.rules,
             excluded: matching.excluded,
-            rules_are_optional: false,
+            rules_are_optional: true,
             equivalent: matching.match_policy != "Exact",
             namespaces: LabelSelector::from_structure(Some(&matching.namespaces)),
             objects: LabelSelector::from_structure(Some(&matching.objects)),
         }
-    }
-
-    /// Converts `matchConstraints` or `matchResources` of a policy or binding.
-    pub(crate) fn of_policy(mut matching: Matching) -> Self {
-        let rules = std::mem::take(&mut matching.of_policy);
-        Constraints { rules, rules_are_optional: true, ..Constraints::of_webhook(matching) }
     }
 }
 
@@ -147,15 +104,16 @@ pub(crate) struct Webhook {
 
 impl Webhook {
     /// Reads an entry of a configuration's `webhooks`, which was validated when it was stored.
-    pub(crate) fn read(tree: &Value, configuration: &str) -> Self {
-        let spec = WebhookSpec::from_tree(tree);
+    pub(crate) fn read(spec: WebhookSpec, configuration: &str) -> Self {
+        let WebhookSpec { rules, match_policy, namespaces, objects, .. } = spec;
+        let matching = Matching { rules, excluded: Box::default(), match_policy, namespaces, objects };
         Webhook {
             name: spec.name,
             configuration: configuration.into(),
-            constraints: Constraints::of_webhook(Matching::from_tree(tree)),
+            constraints: Constraints { rules_are_optional: false, ..Constraints::of_policy(matching) },
             expressions: spec.conditions.into_iter().map(|condition| condition.text).collect(),
             conditions: Compilation::default(),
-            target: Target::read(&spec.client).map_err(|e| e.to_string()),
+            target: Target::read(&spec.client.tree).map_err(|e| e.to_string()),
             timeout: Duration::from_secs(spec.timeout_seconds.unwrap_or(TIMEOUT)),
             review_versions: spec.review_versions.into(),
             side_effects: spec.side_effects,
@@ -228,8 +186,8 @@ impl Index for Configurations {
 
     fn put(&mut self, step: Step, object: &Object) {
         let name = &object.meta().name;
-        let read = |tree: &Value| Arc::new(Webhook::read(tree, name));
-        let webhooks = Configuration::decode(object).webhooks.iter().map(read).collect();
+        let read = |spec: WebhookSpec| Arc::new(Webhook::read(spec, name));
+        let webhooks = WebhookConfiguration::decode(object).webhooks.into_iter().map(read).collect();
         self.change(step, |configurations| {
             configurations.insert(name.clone(), webhooks);
         });

@@ -1,12 +1,13 @@
 //! Decides which webhooks and policies see a request, by their rules and selectors. Pure: no clock or I/O.
 
-use super::configuration::{Constraints, Rule};
+use super::configuration::Constraints;
 use serde_json::Value;
 use skep_api::{Resource, ResourceTable};
 use skep_object::validation::At;
 use skep_object::validation::selector::labels_of;
 use skep_object::{LabelSelector, Object, Status};
 use skep_registry::hooks::{Operation, WriteRequest};
+use skep_views::webhooks::Rule;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -51,32 +52,30 @@ fn has(items: &[String], wanted: &str) -> bool {
     items.iter().any(|item| item == "*" || item == wanted)
 }
 
-impl Rule {
-    /// Whether it applies to a request if the API group and version are disregarded.
-    fn covers(&self, request: &WriteRequest<'_>) -> bool {
-        let names = |entry: &String| {
-            let (resource, subresource) = entry.split_once('/').unwrap_or((entry.as_str(), ""));
-            (resource == "*" || resource == request.resource.plural)
-                && (subresource == "*" || subresource == request.subresource)
-        };
-        let is_namespaced = !is_namespaces(request) && !request.namespace.is_empty();
-        let in_scope = match self.scope.as_str() {
-            "Namespaced" => is_namespaced,
-            "Cluster" => !is_namespaced,
-            _ => true,
-        };
-        // Rules with names do not match requests that name no object.
-        let name = if request.unnamed { "" } else { request.name };
-        in_scope
-            && has(&self.operations, request.operation.as_str())
-            && self.resources.iter().any(names)
-            && (self.names.is_empty() || self.names.iter().any(|one| one == name))
-    }
+/// Whether a rule applies to a request if the API group and version are disregarded.
+fn covers(rule: &Rule, request: &WriteRequest<'_>) -> bool {
+    let names = |entry: &String| {
+        let (resource, subresource) = entry.split_once('/').unwrap_or((entry.as_str(), ""));
+        (resource == "*" || resource == request.resource.plural)
+            && (subresource == "*" || subresource == request.subresource)
+    };
+    let is_namespaced = !is_namespaces(request) && !request.namespace.is_empty();
+    let in_scope = match rule.scope.as_str() {
+        "Namespaced" => is_namespaced,
+        "Cluster" => !is_namespaced,
+        _ => true,
+    };
+    // Rules with names do not match requests that name no object.
+    let name = if request.unnamed { "" } else { request.name };
+    in_scope
+        && has(&rule.operations, request.operation.as_str())
+        && rule.resources.iter().any(names)
+        && (rule.names.is_empty() || rule.names.iter().any(|one| one == name))
+}
 
-    /// Whether it names the API group and version of a row.
-    fn serves(&self, row: &Resource) -> bool {
-        has(&self.groups, &row.gvk.group) && has(&self.versions, &row.gvk.version)
-    }
+/// Whether a rule names the API group and version of a row.
+fn serves(rule: &Rule, row: &Resource) -> bool {
+    has(&rule.groups, &row.gvk.group) && has(&rule.versions, &row.gvk.version)
 }
 
 /// The row in whose version a request matches one of the rules.
@@ -86,11 +85,11 @@ fn matched_row(
     request: &WriteRequest<'_>,
     lookup: &Lookup<'_>,
 ) -> Option<Arc<Resource>> {
-    let covering = || rules.iter().filter(|rule| rule.covers(request));
-    if covering().any(|rule| rule.serves(request.resource)) {
+    let covering = || rules.iter().filter(|rule| covers(rule, request));
+    if covering().any(|rule| serves(rule, request.resource)) {
         return Some(request.resource.clone());
     }
-    let in_version = |rule: &Rule| (lookup.versions)().iter().find(|row| rule.serves(row)).cloned();
+    let in_version = |rule: &Rule| (lookup.versions)().iter().find(|row| serves(rule, row)).cloned();
     covering().filter(|_| equivalent).find_map(in_version)
 }
 
@@ -213,7 +212,8 @@ mod tests {
             };
             let versions = || others.as_slice();
             let lookup = Lookup { versions: &versions, namespace_labels: &namespace_labels };
-            let found = find(&Webhook::read(&webhook, "w").constraints, request, new, old, &lookup);
+            let constraints = Webhook::read(skep_views::FromTree::from_tree(&webhook), "w").constraints;
+            let found = find(&constraints, request, new, old, &lookup);
             found.map(|row| row.map(|row| row.gvk.api_version())).map_err(|status| status.code)
         })
     }

@@ -245,13 +245,13 @@ pub(crate) async fn run(client: Arc<dyn Client>, aggregator: Arc<Aggregator>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::aggregation::registration::Spec;
     use serde_json::Value;
     use skep_views::FromTree as _;
+    use skep_views::extensions::ApiServiceSpec;
 
     #[test]
     fn unavailable_versions_name_the_missing_part() {
-        let backend = Backend::read(Spec::from_tree(
+        let backend = Backend::read(ApiServiceSpec::from_tree(
             &json!({"service": {"namespace": "n", "name": "s", "port": 8443}}),
         ))
         .unwrap();
@@ -291,7 +291,8 @@ mod tests {
     #[test]
     fn messages_have_the_address_of_the_service() {
         let backend =
-            Backend::read(Spec::from_tree(&json!({"service": {"namespace": "n", "name": "s"}}))).unwrap();
+            Backend::read(ApiServiceSpec::from_tree(&json!({"service": {"namespace": "n", "name": "s"}})))
+                .unwrap();
         for (spec, want) in [
             (json!({"clusterIP": "10.96.0.9"}), "10.96.0.9:443"),
             (json!({"clusterIP": "fd00::9"}), "[fd00::9]:443"),

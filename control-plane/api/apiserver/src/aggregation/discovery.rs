@@ -3,6 +3,7 @@
 use serde::Serialize;
 use serde_json::Value;
 use skep_object::GroupVersion;
+use skep_views::discovery::{ApiResource, ApiResources};
 use skep_views::{FromTree as _, Header, Text, views};
 use std::collections::BTreeMap;
 
@@ -61,22 +62,6 @@ views! {
         resources: Box<[Entry]> = "resources",
     }
 
-    struct LegacyList {
-        resources: Box<[LegacyEntry]> = "resources",
-    }
-
-    struct LegacyEntry {
-        name: String = "name",
-        singular_name: String = "singularName",
-        namespaced: bool = "namespaced",
-        group: String = "group",
-        version: String = "version",
-        kind: String = "kind",
-        verbs: Box<[String]> = "verbs",
-        short_names: Box<[String]> = "shortNames",
-        categories: Box<[String]> = "categories",
-    }
-
     struct OpenApiIndex {
         paths: BTreeMap<Text, OpenApiLink> = "paths",
     }
@@ -113,7 +98,7 @@ pub(super) fn resources(document: &Value, version: &GroupVersion) -> Vec<Entry> 
 
 /// The resources in an `APIResourceList`, in the form of aggregated discovery.
 pub(super) fn legacy_resources(document: &Value, version: &GroupVersion) -> Vec<Entry> {
-    let kind = |entry: &LegacyEntry| {
+    let kind = |entry: &ApiResource| {
         // Without a group and version, the kind is of the list's version.
         let (group, version) = match (&*entry.group, &*entry.version) {
             ("", "") => (&*version.group, &*version.version),
@@ -121,12 +106,12 @@ pub(super) fn legacy_resources(document: &Value, version: &GroupVersion) -> Vec<
         };
         Kind { group: group.to_owned(), version: version.to_owned(), kind: entry.kind.clone() }
     };
-    let bare = |name: &str, entry: &LegacyEntry| Entry {
+    let bare = |name: &str, entry: &ApiResource| Entry {
         resource: Some(name.to_owned()),
         scope: Some(if entry.namespaced { "Namespaced" } else { "Cluster" }.to_owned()),
         ..Entry::default()
     };
-    let whole = |entry: &LegacyEntry| Entry {
+    let whole = |entry: &ApiResource| Entry {
         singular_resource: Some(entry.singular_name.clone()),
         verbs: entry.verbs.clone(),
         short_names: entry.short_names.clone(),
@@ -134,7 +119,7 @@ pub(super) fn legacy_resources(document: &Value, version: &GroupVersion) -> Vec<
         response_kind: kind(entry),
         ..bare(&entry.name, entry)
     };
-    let all = LegacyList::from_tree(document).resources;
+    let all = ApiResources::from_tree(document).resources;
     let main = all.iter().filter(|entry| !entry.name.is_empty() && !entry.name.contains('/'));
     let mut found: Vec<Entry> = main.map(whole).collect();
     for entry in &all {

@@ -3,37 +3,14 @@
 use crate::aggregation::apiservices::{GROUP, RESOURCE};
 use skep_object::{GroupVersion, Object};
 use skep_registry::cache::Index;
-use skep_views::{Condition, ConditionStatus, View as _, views};
+use skep_views::extensions::{ApiService, ApiServiceSpec};
+use skep_views::webhooks::ServiceReference;
+use skep_views::{ConditionStatus, View as _};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Default port of a Service.
 const PORT: u16 = 443;
-
-views! {
-    struct ApiService: View {
-        spec: Option<Spec> = "spec",
-        conditions: Box<[Condition]> = "status" / "conditions",
-    }
-
-    /// The spec of an APIService.
-    pub(super) struct Spec {
-        group: String = "group",
-        version: String = "version",
-        group_priority: i64 = "groupPriorityMinimum",
-        version_priority: i64 = "versionPriority",
-        service: Option<ServiceReference> = "service",
-        bundle: String = "caBundle",
-        skips_verification: bool = "insecureSkipTLSVerify",
-    }
-
-    /// The Service that an APIService refers to.
-    pub(super) struct ServiceReference {
-        namespace: String = "namespace",
-        name: String = "name",
-        port: Option<u16> = "port",
-    }
-}
 
 /// The Service of an aggregated server, and how its certificate is verified.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -49,10 +26,11 @@ pub(crate) struct Backend {
 
 impl Backend {
     /// The server that an APIService refers to; none if this server serves the version.
-    pub(super) fn read(spec: Spec) -> Option<Self> {
-        let ServiceReference { namespace, name, port } = spec.service?;
+    pub(super) fn read(spec: ApiServiceSpec) -> Option<Self> {
+        let ServiceReference { namespace, name, port, .. } = spec.service?;
+        let port = port.and_then(|port| port.try_into().ok()).unwrap_or(PORT);
         let verified = !spec.skips_verification;
-        Some(Backend { namespace, name, port: port.unwrap_or(PORT), bundle: spec.bundle, verified })
+        Some(Backend { namespace, name, port, bundle: spec.bundle, verified })
     }
 
     /// The name that the certificate must have.

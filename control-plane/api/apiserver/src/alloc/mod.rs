@@ -10,7 +10,7 @@ mod tests;
 
 pub use plan::{Claim, Plan, plan};
 pub use ports::PortRange;
-pub use range::{CidrError, Pools, Ranges, ServiceCidr, ServiceRange};
+pub use range::{CidrError, Pools, Ranges, ServiceRange};
 
 use bytes::Bytes;
 use serde_json::{Value, json};
@@ -22,6 +22,7 @@ use skep_registry::hooks::{TxnExtras, TxnHook, WriteRequest};
 use skep_registry::registry::meta;
 use skep_store::{Compare, Op};
 use skep_views::View as _;
+use skep_views::service::ServiceCidr;
 use std::net::IpAddr;
 use std::sync::Arc;
 

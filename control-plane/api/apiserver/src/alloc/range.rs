@@ -1,7 +1,8 @@
 //! The CIDRs of ClusterIPs.
 
 use skep_base::cidr::{self, IpNet};
-use skep_views::{Condition, ConditionStatus, Text, views};
+use skep_views::ConditionStatus;
+use skep_views::service::ServiceCidr;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
@@ -116,19 +117,11 @@ pub struct Pools {
     cidrs: Vec<ServiceRange>,
 }
 
-views! {
-    /// A ServiceCIDR.
-    pub struct ServiceCidr: View {
-        deleted: Option<Text> = "metadata" / "deletionTimestamp",
-        cidrs: Box<[Text]> = "spec" / "cidrs",
-        conditions: Box<[Condition]> = "status" / "conditions",
-    }
-}
-
 /// Whether new addresses may come from a ServiceCIDR. One without a condition is ready, since its controller may not run.
 fn is_ready(object: &ServiceCidr) -> bool {
     let ready = object.conditions.iter().find(|condition| condition.kind == "Ready");
-    object.deleted.is_none() && ready.is_none_or(|condition| condition.status == ConditionStatus::True)
+    object.metadata.deletion_timestamp.is_none()
+        && ready.is_none_or(|condition| condition.status == ConditionStatus::True)
 }
 
 fn cidrs(object: &ServiceCidr) -> impl Iterator<Item = ServiceRange> + '_ {

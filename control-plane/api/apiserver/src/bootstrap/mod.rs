@@ -9,7 +9,6 @@ mod tests;
 pub(crate) use flow_control::maintain as maintain_flow_control;
 
 use crate::administrators;
-use crate::alloc::ServiceCidr;
 use futures::future::try_join_all;
 use futures::{TryStreamExt, stream};
 use serde_json::Value;
@@ -18,6 +17,7 @@ use skep_client::{Client, ClientExt, Collection, DeleteOptions, ListOptions, Tar
 use skep_object::{GroupResource, Status};
 use skep_registry::cache::{Caches, store_key};
 use skep_store::Store;
+use skep_views::service::ServiceCidr;
 use skep_views::{ConfigMap, FromTree as _, Header, Text};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};

@@ -1,8 +1,8 @@
 //! Reconciles existing objects with their defaults; the functions return none if nothing must change.
 
-use crate::alloc::ServiceCidr;
 use serde_json::{Value, json};
 use skep_auth::authz::defaults::AUTOUPDATE;
+use skep_views::service::ServiceCidr;
 use skep_views::{FromTree as _, Header};
 
 fn is_auto_updated(have: &Value) -> bool {

@@ -3,7 +3,8 @@
 use serde_json::Value;
 use skep_api::custom::{Names, Structural, validate_structure};
 use skep_object::conditions::{Condition, all, find, is_true, set};
-use skep_views::{FromTree as _, Header, Text, TextMap, views};
+use skep_views::extensions::Definition;
+use skep_views::{FromTree as _, Header};
 use std::collections::BTreeSet;
 
 /// Finalizer that keeps a definition until its objects are deleted.
@@ -16,22 +17,9 @@ fn condition(kind: &'static str, status: &'static str, reason: &'static str, mes
     Condition { kind, status, reason, message: message.to_owned() }
 }
 
-views! {
-    /// A definition without its schemas, which are large.
-    struct Summary {
-        annotations: TextMap = "metadata" / "annotations",
-        spec: SummarySpec = "spec",
-    }
-
-    struct SummarySpec {
-        group: Text = "group",
-        ca_bundle: String = "conversion" / "webhook" / "clientConfig" / "caBundle",
-    }
-}
-
 /// The API group of a definition.
 pub(super) fn group(definition: &Value) -> String {
-    Summary::from_tree(definition).spec.group.to_string()
+    Definition::from_tree(definition).spec.group.to_string()
 }
 
 /// Whether a definition is being deleted and waits for the deletion of its objects.
@@ -130,11 +118,11 @@ fn is_protected(group: &str) -> bool {
 /// The API approval condition of a definition in a protected group.
 fn approval(definition: &Value) -> Option<Condition> {
     const KIND: &str = "KubernetesAPIApprovalPolicyConformant";
-    let Summary { annotations, spec } = Summary::from_tree(definition);
+    let Definition { metadata, spec, .. } = Definition::from_tree(definition);
     if !is_protected(&spec.group) {
         return None;
     }
-    let annotation = annotations.get(APPROVED).unwrap_or_default();
+    let annotation = metadata.annotations.get(APPROVED).unwrap_or_default();
     let is_url = annotation.parse::<http::Uri>().is_ok_and(|u| u.scheme().is_some() && u.host().is_some());
     let must = format!("protected groups must have approval annotation {APPROVED:?}");
     Some(if annotation.is_empty() {
@@ -181,7 +169,7 @@ fn non_structural(definition: &Value) -> Option<Condition> {
 fn has_bad_authority(definition: &Value) -> bool {
     use base64::Engine;
     use rustls_pki_types::pem::PemObject;
-    let bundle = Summary::from_tree(definition).spec.ca_bundle;
+    let bundle = Definition::from_tree(definition).spec.ca_bundle;
     let Ok(pem) = base64::engine::general_purpose::STANDARD.decode(bundle) else { return true };
     if pem.is_empty() {
         return false;

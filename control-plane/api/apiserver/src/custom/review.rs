@@ -2,7 +2,7 @@
 
 use serde_json::{Map, Value, json};
 use skep_object::GroupVersionKind;
-use skep_views::{FromTree as _, Text, views};
+use skep_views::{FromTree as _, Reference, Text, views};
 
 const GROUP: &str = "apiextensions.k8s.io";
 
@@ -11,13 +11,7 @@ views! {
     struct Identity {
         api_version: Text = "apiVersion",
         kind: Text = "kind",
-        metadata: Names = "metadata",
-    }
-
-    struct Names {
-        name: Text = "name",
-        namespace: Text = "namespace",
-        uid: Text = "uid",
+        metadata: Reference = "metadata",
     }
 
     struct Response {

@@ -20,7 +20,8 @@ use skep_registry::cache::Caches;
 use skep_registry::hooks::{Authorizer, Body, Decision, Origin};
 use skep_registry::registry::Call;
 use skep_registry::request::{RequestInfo, UserInfo};
-use skep_views::{Reference, View as _, views};
+use skep_views::View as _;
+use skep_views::extensions::ApiService;
 use std::sync::Arc;
 use std::sync::OnceLock;
 
@@ -258,18 +259,12 @@ pub(crate) fn is_long_running(info: &RequestInfo) -> bool {
     info.is_resource && (info.verb == "watch" || LONG_RUNNING.contains(&info.subresource.as_str()))
 }
 
-views! {
-    struct ApiService: View {
-        service: Option<Reference> = "spec" / "service",
-    }
-}
-
 /// 503 for a version that an APIService assigns to another server; none if there is no such APIService. Only clients in this process
 /// that do not reach aggregated servers get it.
 fn aggregated_unavailable(caches: &Caches, group: &str, version: &str) -> Option<Status> {
     let resource = GroupResource::new("apiregistration.k8s.io", "apiservices");
     let found = caches.peek(&resource, "", &format!("{version}.{group}"))?;
-    let Reference { namespace, name, .. } = ApiService::decode(&found).service?;
-    let why = format!("{group}/{version} is served by Service {namespace}/{name}");
+    let service = ApiService::decode(&found).spec?.service?;
+    let why = format!("{group}/{version} is served by Service {}/{}", service.namespace, service.name);
     Some(Status::unavailable(why))
 }

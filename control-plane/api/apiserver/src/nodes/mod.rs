@@ -23,6 +23,7 @@ use skep_object::{Reason, Status};
 use skep_registry::cache::Caches;
 use skep_registry::hooks::{Authorizer, Body, Decision, full};
 use skep_registry::request::{RequestInfo, UserInfo, param, params};
+use skep_views::PodDetails;
 use std::sync::Arc;
 
 /// Maximum size of an agent's error message.
@@ -109,7 +110,7 @@ impl Handler for PodHandler {
             crate::proxy::reject_dry_run(&authorized.request)?;
             self.authorize_create(&authorized.user, info).await?;
         }
-        let pod: options::Pod = find(&self.nodes.caches, "pods", &info.namespace, &info.name).await?;
+        let pod: PodDetails = find(&self.nodes.caches, "pods", &info.namespace, &info.name).await?;
         let mut path = format!("/{}/{}/{}", self.kind.path(), info.namespace, info.name);
         if self.kind != Kind::PortForward {
             let container =

@@ -3,31 +3,11 @@
 use serde_json::{Map, Value};
 use skep_object::{FieldError, GroupVersionKind, Status};
 use skep_registry::request::{is_true, param, params};
-use skep_views::{Text, views};
-
-views! {
-    /// The containers and the node of a pod.
-    pub(super) struct Pod: View {
-        name: Text = "metadata" / "name",
-        spec: PodSpec = "spec",
-    }
-
-    /// The spec of a pod.
-    pub(super) struct PodSpec {
-        node_name: Text = "nodeName",
-        containers: Box<[Container]> = "containers",
-        init_containers: Box<[Container]> = "initContainers",
-        ephemeral_containers: Box<[Container]> = "ephemeralContainers",
-    }
-
-    /// A container of any type.
-    pub(super) struct Container {
-        name: Text = "name",
-    }
-}
+use skep_views::PodDetails;
 
 /// The requested container; by default the only one.
-pub(super) fn container(Pod { name, spec }: &Pod, requested: &str) -> Result<String, Status> {
+pub(super) fn container(pod: &PodDetails, requested: &str) -> Result<String, Status> {
+    let (name, spec) = (&pod.metadata.name, &pod.spec);
     let [main, init, ephemeral] = [&spec.containers, &spec.init_containers, &spec.ephemeral_containers]
         .map(|list| Vec::from_iter(list.iter().map(|container| &*container.name)));
     if !requested.is_empty() {
@@ -57,12 +37,12 @@ pub(super) fn container(Pod { name, spec }: &Pod, requested: &str) -> Result<Str
 }
 
 /// The node of a pod, if it is scheduled.
-pub(super) fn node_of(pod: &Pod) -> Option<&str> {
-    Some(&*pod.spec.node_name).filter(|n| !n.is_empty())
+pub(super) fn node_of(pod: &PodDetails) -> Option<&str> {
+    pod.spec.node_name.non_empty()
 }
 
 /// The node of a pod; 400 if it is not scheduled.
-pub(super) fn require_node<'a>(pod: &'a Pod, name: &str) -> Result<&'a str, Status> {
+pub(super) fn require_node<'a>(pod: &'a PodDetails, name: &str) -> Result<&'a str, Status> {
     node_of(pod).ok_or_else(|| Status::bad_request(format!("pod {name} does not have a host assigned")))
 }
 
@@ -231,16 +211,19 @@ mod tests {
             ),
             (&two, "c", Err("container c is not valid for pod p")),
         ] {
-            let got = container(&Pod::from_tree(pod), requested).map_err(|s| (s.code, s.message));
+            let got = container(&PodDetails::from_tree(pod), requested).map_err(|s| (s.code, s.message));
             assert_eq!(got, want.map(str::to_owned).map_err(|m: &str| (400, m.to_owned())), "{requested}");
         }
     }
 
     #[test]
     fn unscheduled_pods_have_no_node() {
-        assert_eq!(require_node(&Pod::from_tree(&json!({"spec": {"nodeName": "n"}})), "p").unwrap(), "n");
         assert_eq!(
-            require_node(&Pod::default(), "p").unwrap_err().message,
+            require_node(&PodDetails::from_tree(&json!({"spec": {"nodeName": "n"}})), "p").unwrap(),
+            "n"
+        );
+        assert_eq!(
+            require_node(&PodDetails::default(), "p").unwrap_err().message,
             "pod p does not have a host assigned"
         );
     }

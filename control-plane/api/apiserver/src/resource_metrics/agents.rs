@@ -7,11 +7,11 @@ use http::header::HOST;
 use http_body_util::{BodyExt, Limited};
 use parking_lot::Mutex;
 use serde_json::Value;
-use skep_dial::{Dialer, DialledNode, agent};
+use skep_dial::{Dialer, agent};
 use skep_object::Object;
 use skep_object::conditions::is_ready;
 use skep_registry::hooks::full;
-use skep_views::FromTree as _;
+use skep_views::{FromTree as _, NodeDetails};
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -154,7 +154,7 @@ impl Agents {
     }
 
     async fn usage(&self, node: &Value) -> Result<NodeUsage, String> {
-        let target = agent(&DialledNode::from_tree(node)).map_err(|status| status.message)?;
+        let target = agent(&NodeDetails::from_tree(node)).map_err(|status| status.message)?;
         let request = Request::builder()
             .uri(PATH)
             .header(HOST, target.authority())

@@ -6,17 +6,12 @@ use skep_object::Object;
 use skep_object::token_secret::INVALID_SINCE;
 use skep_registry::annotations::annotate;
 use skep_registry::request::UserInfo;
-use skep_views::{Reference, Secret, View as _, views};
+use skep_views::accounts::ServiceAccount;
+use skep_views::{Secret, View as _};
 use std::sync::Arc;
 
 /// The annotation of a Secret with the digest of the token that a rotation has replaced. That token is valid as long as its key is.
 pub const FORMER_TOKEN: &str = "skep.dev/former-token";
-
-views! {
-    struct Account: View {
-        secrets: Box<[Reference]> = "secrets",
-    }
-}
 
 /// The value of [`FORMER_TOKEN`] for a token.
 pub fn token_digest(token: &str) -> String {
@@ -62,7 +57,7 @@ fn is_marked_invalid(secret: &Object) -> bool {
 pub(super) fn note_secret(claims: &LegacyClaims, secret: &Object, account: Option<&Object>) {
     let name = &claims.secret;
     let lists_secret =
-        |account: &Object| Account::decode(account).secrets.iter().any(|one| one.name == **name);
+        |account: &Object| ServiceAccount::decode(account).secrets.iter().any(|one| one.name == **name);
     let (key, value) = if is_marked_invalid(secret) {
         ("invalidated", format!("{name}/{}", claims.namespace))
     } else if account.is_some_and(lists_secret) {

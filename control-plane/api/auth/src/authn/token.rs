@@ -9,7 +9,8 @@ use skep_object::{FieldError, GroupResource, GroupVersion, GroupVersionKind, Obj
 use skep_registry::action::{Action, ActionRequest};
 use skep_registry::annotations::annotate;
 use skep_registry::cache::Caches;
-use skep_views::{FromTree as _, ObjectMeta, PodDetails, Reference, View as _, views};
+use skep_views::accounts::TokenRequest;
+use skep_views::{FromTree as _, PodDetails, Reference, View as _};
 use std::sync::Arc;
 
 /// Lifetime that projected volumes request, in seconds. Such a token is valid for [`EXTENDED`], but clients are expected to
@@ -19,18 +20,6 @@ const PROJECTED: i64 = 3607;
 const EXTENDED: i64 = 365 * 24 * 3600;
 /// Default lifetime, in seconds.
 const DEFAULT: i64 = 3600;
-
-views! {
-    struct TokenRequest {
-        metadata: ObjectMeta = "metadata",
-        spec: TokenSpec = "spec",
-    }
-
-    struct TokenSpec {
-        seconds: Option<i64> = "expirationSeconds",
-        audiences: Box<[String]> = "audiences",
-    }
-}
 
 /// Handles TokenRequests.
 pub struct TokenRequests {
@@ -90,7 +79,7 @@ pub(super) fn prepare(
 ) -> Result<(Value, Claims), Status> {
     let meta = account.meta();
     let kind = GroupResource::new("authentication.k8s.io", "TokenRequest");
-    let TokenRequest { metadata, spec } = TokenRequest::from_tree(&body);
+    let TokenRequest { metadata, spec, .. } = TokenRequest::from_tree(&body);
     let (namespace, name, uid) = (&*metadata.namespace, &*metadata.name, &*metadata.uid);
     if !namespace.is_empty() && *namespace != *meta.namespace {
         let why = "the namespace of the provided object does not match the namespace sent on the request";
@@ -131,8 +120,8 @@ pub(super) fn prepare(
         ..Bound::default()
     };
     // A reference of another type must not count as missing, since the token would then be unbound.
-    if let Some(target) = body.pointer("/spec/boundObjectRef").filter(|r| !r.is_null()) {
-        bind(&mut bound, &Reference::from_tree(target), account, find)?;
+    if body.pointer("/spec/boundObjectRef").is_some_and(|target| !target.is_null()) {
+        bind(&mut bound, &spec.bound, account, find)?;
     }
     let mut lifetime = seconds;
     let is_for_api = || audiences.iter().all(|audience| names.api_audiences().contains(audience));

@@ -6,7 +6,8 @@ use crate::recent::RecentAnswers;
 use crate::reviewer::Reviewer;
 use serde_json::{Value, json};
 use skep_registry::request::UserInfo;
-use skep_views::{FromTree as _, views};
+use skep_views::FromTree as _;
+use skep_views::accounts::{Review, User};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -75,30 +76,9 @@ impl TokenWebhook {
     }
 }
 
-views! {
-    struct TokenReview {
-        status: ReviewStatus = "status",
-    }
-
-    struct ReviewStatus {
-        authenticated: bool = "authenticated",
-        audiences: Box<[String]> = "audiences",
-        error: String = "error",
-        user: User = "user",
-    }
-
-    struct User {
-        name: String = "username",
-        uid: String = "uid",
-        groups: Box<[String]> = "groups",
-        /// A tree, since a key counts even if it has no list.
-        extra: Value = "extra",
-    }
-}
-
 /// Reads the answer for a token that must be for one of `audiences`.
 fn read(answer: &Value, audiences: &[String]) -> Result<Option<Authenticated>, String> {
-    let status = TokenReview::from_tree(answer).status;
+    let status = Review::from_tree(answer).status;
     // A webhook that names no audiences ignores them, so that the token is for the API server.
     let mut valid_for = status.audiences.into_vec();
     if valid_for.is_empty() {
@@ -112,7 +92,7 @@ fn read(answer: &Value, audiences: &[String]) -> Result<Option<Authenticated>, S
         return if status.error.is_empty() { Ok(None) } else { Err(status.error) };
     }
     let User { name, uid, groups, extra } = status.user;
-    let extra = extra.as_object().into_iter().flatten();
+    let extra = extra.iter().filter_map(Value::as_object).flatten();
     let extra = extra.map(|(key, values)| (key.clone(), Box::<[String]>::from_tree(values).into())).collect();
     let user = UserInfo { name, uid, groups: groups.into(), extra };
     Ok(Some((with_authenticated_group(user), valid_for)))

@@ -6,20 +6,14 @@ use skep_object::json::text;
 use skep_object::pod::refs;
 use skep_object::{Object, json_text};
 use skep_registry::cache::Index;
-use skep_views::{PersistentVolume, Text, View as _, views};
+use skep_views::node::OfNode;
+use skep_views::{PersistentVolume, View as _};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 type Name = Arc<str>;
 /// Namespace and name.
 type ObjectKey = (Name, Name);
-
-views! {
-    /// An object that belongs to a node.
-    struct OfNode: View {
-        node: Text = "spec" / "nodeName",
-    }
-}
 
 /// The resources in the graph.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -222,14 +216,14 @@ impl Index for Graph {
             Kind::Pod => return self.put_pod(object),
             Kind::Volume => return self.put_volume(object),
             Kind::CertificateRequest => {
-                let node = OfNode::decode(object).node.as_str().into();
+                let node = OfNode::decode(object).node_name.as_str().into();
                 return drop(self.certificate_requests.insert(key_of(object), node));
             }
             Kind::Attachment => &mut self.attachments,
             Kind::Slice => &mut self.slices,
         };
         let name = &*object.meta().name;
-        match OfNode::decode(object).node.as_str() {
+        match OfNode::decode(object).node_name.as_str() {
             "" => drop(nodes.remove(name)),
             node => drop(nodes.insert(name.into(), node.into())),
         }

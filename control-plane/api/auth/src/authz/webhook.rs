@@ -14,7 +14,8 @@ use skep_api::expressions::identity::{IdentityCompiler, IdentityExpression, Vari
 use skep_metrics::Numbers;
 use skep_object::selector::{FieldRequirement, Requirement};
 use skep_object::{FieldError, FieldSelector, LabelSelector, Path};
-use skep_views::{FromTree as _, views};
+use skep_views::FromTree as _;
+use skep_views::accounts::{Review, ReviewStatus};
 use std::time::{Duration, Instant};
 
 /// Maximum number of remembered answers.
@@ -294,21 +295,9 @@ fn review(version: &str, mut spec: Value) -> Value {
     })
 }
 
-views! {
-    struct AccessReview {
-        status: ReviewStatus = "status",
-    }
-
-    struct ReviewStatus {
-        allowed: bool = "allowed",
-        denied: bool = "denied",
-        reason: String = "reason",
-    }
-}
-
 /// Reads the answer of a webhook.
 fn read(answer: &Value, name: &str) -> Verdict {
-    let ReviewStatus { allowed, denied, reason } = AccessReview::from_tree(answer).status;
+    let ReviewStatus { allowed, denied, reason, .. } = Review::from_tree(answer).status;
     let (opinion, error) = match (allowed, denied) {
         (true, true) => {
             let why = format!("authorization webhook {name:?} returned both allow and deny response");

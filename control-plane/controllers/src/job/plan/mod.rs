@@ -7,8 +7,7 @@ use super::failure::{
     self, FailureAction, Failures, fails_index, failure_action, failure_counts, success_message,
 };
 use super::model::{
-    FINALIZER, INDEX, INDEX_FAILURES, INDEX_IGNORED, Job, Template, annotation_count, ended_at, index,
-    tracked,
+    FINALIZER, INDEX, INDEX_FAILURES, INDEX_IGNORED, Job, annotation_count, ended_at, index, tracked,
 };
 use crate::claim::claim;
 use crate::objects::{self, annotate, controlled_by, set_label};
@@ -17,7 +16,7 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 use skep_object::LabelSelector;
 use skep_object::indexes::Indexes;
-use skep_views::{FromTree, PodObject, PodPhase};
+use skep_views::{FromTree, PodDetails, PodObject, PodPhase};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
@@ -324,7 +323,7 @@ fn end(state: &PodState<'_>, start: Option<Timestamp>, plan: &mut Plan) -> Optio
 
 /// Whether in-place restarts reach the backoff limit (`restartPolicy: OnFailure`).
 fn restarted_too_often(state: &PodState<'_>, limit: i64) -> bool {
-    if Template::from_tree(&state.job.spec.template).restart_policy != "OnFailure" {
+    if PodDetails::from_tree(&state.job.spec.template).spec.restart_policy != "OnFailure" {
         return false;
     }
     let running =

@@ -1,11 +1,10 @@
 //! The plan for a ReplicaSet: a pure function of it, the pods of its namespace and the current time.
 
-use crate::workload::TemplateLabels;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use skep_object::Meta;
 use skep_object::well_known::DELETION_COST;
-use skep_views::{Availability, FromTree, PodObject, PodPhase, views};
+use skep_views::{Availability, FromTree, Header, PodObject, PodPhase, views};
 use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::time::Duration;
@@ -61,7 +60,7 @@ pub(crate) fn plan(input: &Input<'_>) -> Plan {
         }
     }
     let min_ready = Duration::from_secs(input.spec.min_ready_seconds);
-    let TemplateLabels { labels } = TemplateLabels::from_tree(&input.spec.template);
+    let labels = Header::from_tree(&input.spec.template).metadata.labels;
     let labelled = |pod: &PodObject| {
         labels.iter().all(|(key, value)| pod.meta().labels.get(key).is_some_and(|own| **own == *value))
     };

@@ -338,7 +338,7 @@ impl Controller {
 
 /// Reads `attachRequired` of a CSIDriver.
 fn requires_attachment(driver: &Object) -> bool {
-    CsiDriver::of(driver).spec.attach_required != Some(false)
+    CsiDriver::of(driver).spec.attaches()
 }
 
 /// Reads a Node, if it exists.

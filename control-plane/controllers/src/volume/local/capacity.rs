@@ -1,24 +1,14 @@
 //! CSIStorageCapacities of nodes with local volumes, by which the scheduler finds nodes with enough space. Pure: no clock or I/O.
 
 use super::model::Node;
-use super::terms::{Class, overcommits};
-use crate::objects::WithTree;
+use super::terms::overcommits;
 use serde_json::{Value, json};
-use skep_object::Quantity;
 use skep_object::well_known::HOSTNAME;
-use skep_views::views;
+use skep_views::storage::StorageCapacity;
+use skep_views::{StorageClass, WithTree};
 
 /// Namespace of the objects.
 pub(super) const NAMESPACE: &str = "kube-system";
-
-views! {
-    /// A CSIStorageCapacity.
-    struct Capacity {
-        name: String = "metadata" / "name",
-        topology: Value = "nodeTopology",
-        capacity: Option<Quantity> = "capacity",
-    }
-}
 
 /// A change of a CSIStorageCapacity.
 #[derive(Clone, Debug, PartialEq)]
@@ -42,7 +32,7 @@ pub(super) fn node_uid(name: &str) -> &str {
 /// The capacity for a class that allows claims of any size.
 const UNLIMITED: &str = "1Ei";
 
-fn capacity(node: &Node, class: &Class, free: &str) -> Value {
+fn capacity(node: &Node, class: &StorageClass, free: &str) -> Value {
     let (class, free) = (&class.name, if overcommits(class) { UNLIMITED } else { free });
     json!({
         "apiVersion": "storage.k8s.io/v1", "kind": "CSIStorageCapacity",
@@ -57,15 +47,15 @@ fn capacity(node: &Node, class: &Class, free: &str) -> Value {
 }
 
 /// The changes after which there is one object for each of the StorageClasses, and none if the node has no local volumes.
-pub(super) fn changes(node: &Node, classes: &[Class], present: &[Value]) -> Vec<Change> {
-    let of_class = |class: &Class| Some(capacity(node, class, &node.directory.as_ref()?.free).into());
-    let wanted: Vec<WithTree<Capacity>> = classes.iter().filter_map(of_class).collect();
-    let present = present.iter().cloned().map(WithTree::<Capacity>::from);
+pub(super) fn changes(node: &Node, classes: &[StorageClass], present: &[Value]) -> Vec<Change> {
+    let of_class = |class: &StorageClass| Some(capacity(node, class, &node.directory.as_ref()?.free).into());
+    let wanted: Vec<WithTree<StorageCapacity>> = classes.iter().filter_map(of_class).collect();
+    let present = present.iter().cloned().map(WithTree::<StorageCapacity>::from);
     let own: Vec<_> = present.filter(|object| node_uid(&object.name) == node.uid).collect();
     let mut changes = Vec::new();
     for object in &own {
         // Class and topology cannot be changed.
-        match wanted.iter().find(|wanted| wanted.name == object.name && wanted.topology == object.topology) {
+        match wanted.iter().find(|wanted| wanted.name == object.name && wanted.nodes == object.nodes) {
             None => changes.push(Change::Delete(object.name.clone())),
             Some(wanted) if wanted.capacity != object.capacity => {
                 let mut tree = object.tree.clone();

@@ -1,6 +1,5 @@
 //! The StorageClass of local volumes. It is created only once, so that an administrator can delete it.
 
-use super::terms::Class;
 use crate::objects::annotate;
 use serde_json::{Value, json};
 use skep_client::{Client, Informer, Patch, WriteOptions};
@@ -8,7 +7,7 @@ use skep_object::classes::newest_marked;
 use skep_object::volume::DEFAULT_STORAGE_CLASS;
 use skep_object::{Object, Status, local_volumes};
 use skep_views::collections::{CONFIG_MAPS, STORAGE_CLASSES};
-use skep_views::{Header, View};
+use skep_views::{Header, StorageClass, View};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -42,8 +41,9 @@ pub(super) async fn create(client: &Arc<dyn Client>, present: &Informer) {
 
 /// Lets the claims of a stored class of this name grow, unless the class says otherwise.
 pub(super) async fn allow_growth(client: &Arc<dyn Client>, present: &Informer) {
-    let is_silent =
-        |class: &Arc<Object>| super::is_own_class(class) && Class::decode(class).allows_growth.is_none();
+    let is_silent = |class: &Arc<Object>| {
+        super::is_own_class(class) && StorageClass::decode(class).allows_growth.is_none()
+    };
     while let Some(class) = present.get("", NAME).filter(is_silent) {
         let patch = json!({"metadata": {"resourceVersion": class.revision().to_string()}, "allowVolumeExpansion": true});
         if let Err(status) =

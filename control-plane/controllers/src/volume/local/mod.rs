@@ -29,11 +29,12 @@ use skep_object::{Object, Status};
 use skep_views::collections::{
     CSI_STORAGE_CAPACITIES, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, STORAGE_CLASSES,
 };
-use skep_views::{FromTree, Header, PersistentVolume, PersistentVolumeClaim, StorageClass, Text, View};
+use skep_views::{
+    FromTree, Header, PersistentVolume, PersistentVolumeClaim, StorageClass, Text, View, VolumeDetails,
+};
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
-use terms::{Class, LocalVolume};
 
 const NAME: &str = crate::LOCAL_VOLUMES;
 
@@ -94,7 +95,7 @@ fn reference(kind: &str, tree: &Value) -> Reference {
 
 /// The reference to the claim of a volume.
 fn claim_of(volume: &Value) -> Reference {
-    let claim = LocalVolume::from_tree(volume).spec.claim;
+    let claim = VolumeDetails::from_tree(volume).spec.claim.unwrap_or_default();
     named(CLAIM, [claim.namespace, claim.name, claim.uid])
 }
 
@@ -129,7 +130,7 @@ impl Controller {
             // The index may be older than the informer.
             let is_here = |claim: &Arc<Object>| node_of_claim(claim).as_deref() == Some(node);
             let tree = self.claims.informer.get(&key.namespace, &key.name).filter(is_here)?.value();
-            let class = self.classes.get("", class_of(&tree)).map(|class| Class::decode(&class));
+            let class = self.classes.get("", class_of(&tree)).map(|class| StorageClass::decode(&class));
             Some(Claim { tree, class })
         };
         let volume = |key: &Key| {
@@ -207,7 +208,7 @@ impl Controller {
             Action::Create(volume) => {
                 let about = claim_of(&volume);
                 let message =
-                    format!("Successfully provisioned volume {}", LocalVolume::from_tree(&volume).name);
+                    format!("Successfully provisioned volume {}", Header::from_tree(&volume).metadata.name);
                 match self.client.create(&PERSISTENT_VOLUMES, volume, &options).await {
                     Ok(written) => self.volumes.wrote(key, &written),
                     Err(status) if status.is_already_exists() => {}
@@ -280,7 +281,7 @@ impl Controller {
     }
 
     async fn update_volume(&self, key: &Key, volume: Value) -> Result<(), Status> {
-        let target = PERSISTENT_VOLUMES.object(&*LocalVolume::from_tree(&volume).name);
+        let target = PERSISTENT_VOLUMES.object(&*Header::from_tree(&volume).metadata.name);
         let written = self.client.update(&target, volume, &WriteOptions::default()).await?;
         self.volumes.wrote(key, &written);
         Ok(())
@@ -288,7 +289,7 @@ impl Controller {
 
     async fn publish_capacity(&self, key: &Key, node: &Node) -> Result<(), Status> {
         let own = self.classes.filter(is_own_class);
-        let own: Vec<Class> = own.iter().map(|class| Class::decode(class)).collect();
+        let own: Vec<StorageClass> = own.iter().map(|class| StorageClass::decode(class)).collect();
         let present = self.capacities.informer.indexed(capacity::NAMESPACE, &BY_NODE, ("", &node.uid));
         let present: Vec<Value> = present.iter().map(|object| object.value()).collect();
         let (all, options) = (CSI_STORAGE_CAPACITIES.within(capacity::NAMESPACE), WriteOptions::default());

@@ -1,6 +1,6 @@
 //! Nodes, claims and volumes as the plan sees them; pure functions.
 
-use super::terms::{self, Class, LocalVolume};
+use super::terms;
 use crate::volume::plan::{PROVISIONER, claim_reference};
 use serde_json::{Value, json};
 use skep_object::json::{annotation, is_deleting, list, text, texts};
@@ -9,7 +9,7 @@ use skep_object::quantity::QuantityFormat;
 use skep_object::volume::class_of;
 use skep_object::well_known::{HOSTNAME, PROVISIONED_BY, SELECTED_NODE};
 use skep_object::{Object, Quantity};
-use skep_views::{FromTree, Header, PersistentVolumeClaim, View, VolumePhase};
+use skep_views::{FromTree, Header, PersistentVolumeClaim, StorageClass, View, VolumeDetails, VolumePhase};
 
 /// Keeps a PersistentVolume until its directory is deleted. The name is that of external provisioners.
 const FINALIZER: &str = "external-provisioner.volume.kubernetes.io/finalizer";
@@ -118,7 +118,7 @@ impl From<Value> for Volume {
 #[derive(Clone, Debug)]
 pub(super) struct Claim {
     pub(super) tree: Value,
-    pub(super) class: Option<Class>,
+    pub(super) class: Option<StorageClass>,
 }
 
 impl Claim {
@@ -140,7 +140,7 @@ impl Claim {
                 "the StorageClass {name:?} does not exist: create it, or recreate the claim with another one"
             ));
         };
-        if class.binding_mode != "WaitForFirstConsumer" {
+        if !class.waits_for_consumer() {
             return Some(format!(
                 "a local volume is made on the node of its first pod: recreate the StorageClass {:?} with volumeBindingMode: \
                  WaitForFirstConsumer",
@@ -207,14 +207,14 @@ impl Claim {
     }
 }
 
-fn deletes_data(volume: &LocalVolume) -> bool {
+fn deletes_data(volume: &VolumeDetails) -> bool {
     volume.spec.reclaim_policy == "Delete"
 }
 
 /// Whether the data of a volume is kept only for a while, because its claim is gone. A reference without a UID reserves it for a new one.
 pub(super) fn is_released(tree: &Value) -> bool {
-    let volume = LocalVolume::from_tree(tree);
-    let has_lost_claim = volume.phase == VolumePhase::Released && !volume.spec.claim.uid.is_empty();
+    let volume = VolumeDetails::from_tree(tree);
+    let has_lost_claim = volume.phase == VolumePhase::Released && volume.has_claim_uid();
     node_of_volume(tree).is_some() && deletes_data(&volume) && has_lost_claim
 }
 
@@ -223,13 +223,13 @@ pub(super) fn is_purged(tree: &Value) -> bool {
     if node_of_volume(tree).is_none() || !is_deleting(tree) {
         return false;
     }
-    let volume = LocalVolume::from_tree(tree);
+    let volume = VolumeDetails::from_tree(tree);
     deletes_data(&volume) && matches!(volume.phase, VolumePhase::Released | VolumePhase::Available)
 }
 
 /// The volume with the finalizer if its data is deleted with it, or without it if the data stays; `None` if nothing changes.
 pub(super) fn with_finalizer(volume: &Value) -> Option<Value> {
-    let (needs, has) = (deletes_data(&LocalVolume::from_tree(volume)), has_finalizer(volume));
+    let (needs, has) = (deletes_data(&VolumeDetails::from_tree(volume)), has_finalizer(volume));
     // None can be added to an object that is being deleted, and nobody would remove that of another provisioner's volume.
     if needs == has || (needs && (is_deleting(volume) || node_of_volume(volume).is_none())) {
         return None;

@@ -7,7 +7,7 @@ use skep_object::Quantity;
 use skep_object::duration::parse_signed;
 use skep_object::json::annotation;
 use skep_object::local_volumes::{ENFORCE_SIZE, KEPT_UNTIL, OVERCOMMIT, TERMS, Terms};
-use skep_views::{FromTree, Header, PersistentVolumeClaim, Reference, Text, TextMap, VolumePhase, views};
+use skep_views::{FromTree, Header, PersistentVolumeClaim, StorageClass, VolumeDetails};
 
 /// The parameter of a StorageClass with the time for which the data of a deleted claim is kept.
 const KEEP: &str = "keepDeletedFor";
@@ -15,39 +15,13 @@ const KEEP: &str = "keepDeletedFor";
 const KEPT_FOR: &str = "skep.dev/keep-deleted-for";
 const DEFAULT_KEEP: SignedDuration = SignedDuration::from_hours(24);
 
-views! {
-    /// A StorageClass.
-    pub(super) struct Class: View {
-        name: Text = "metadata" / "name",
-        parameters: TextMap = "parameters",
-        binding_mode: Text = "volumeBindingMode",
-        reclaim_policy: Text = "reclaimPolicy",
-        mount_options: Option<Box<[Text]>> = "mountOptions",
-        allows_growth: Option<bool> = "allowVolumeExpansion",
-    }
-
-    /// A PersistentVolume.
-    pub(super) struct LocalVolume {
-        name: Text = "metadata" / "name",
-        spec: LocalSpec = "spec",
-        phase: VolumePhase = "status" / "phase",
-    }
-
-    pub(super) struct LocalSpec {
-        capacity: Option<Quantity> = "capacity" / "storage",
-        claim: Reference = "claimRef",
-        path: Text = "local" / "path",
-        reclaim_policy: Text = "persistentVolumeReclaimPolicy",
-    }
-}
-
 /// Whether a class allows claims for which a node has no room.
-pub(super) fn overcommits(class: &Class) -> bool {
+pub(super) fn overcommits(class: &StorageClass) -> bool {
     class.parameters.get(OVERCOMMIT) == Some("true")
 }
 
 /// What is wrong with the parameters of a class.
-pub(super) fn wrong_parameter(class: &Class) -> Option<String> {
+pub(super) fn wrong_parameter(class: &StorageClass) -> Option<String> {
     let is_wrong =
         |name: &&str| class.parameters.get(name).is_some_and(|value| value.parse::<bool>().is_err());
     let switch = [OVERCOMMIT, ENFORCE_SIZE].into_iter().find(is_wrong);
@@ -69,17 +43,17 @@ fn requested(claim: &Value) -> u64 {
 }
 
 fn capacity(volume: &Value) -> u64 {
-    bytes(LocalVolume::from_tree(volume).spec.capacity)
+    bytes(Quantity::parse(&VolumeDetails::from_tree(volume).spec.capacity).ok())
 }
 
 /// `namespace/name` of the claim of a volume.
 fn claim_name(volume: &Value) -> String {
-    let claim = LocalVolume::from_tree(volume).spec.claim;
+    let claim = VolumeDetails::from_tree(volume).spec.claim.unwrap_or_default();
     format!("{}/{}", claim.namespace, claim.name)
 }
 
 /// The terms of a new volume.
-pub(super) fn of_claim(claim: &Value, class: &Class) -> Terms {
+pub(super) fn of_claim(claim: &Value, class: &StorageClass) -> Terms {
     let metadata = Header::from_tree(claim).metadata;
     Terms {
         claim: format!("{}/{}", metadata.namespace, metadata.name),
@@ -91,7 +65,7 @@ pub(super) fn of_claim(claim: &Value, class: &Class) -> Terms {
 }
 
 /// The annotations of a new volume. The data of an ephemeral volume ends with its pod.
-pub(super) fn annotations(claim: &Value, class: &Class) -> Map<String, Value> {
+pub(super) fn annotations(claim: &Value, class: &StorageClass) -> Map<String, Value> {
     let owners = Header::from_tree(claim).metadata.owner_references;
     let is_ephemeral = owners.iter().any(|owner| owner.kind == "Pod" && owner.controller);
     let keep = if is_ephemeral { Some("0s") } else { class.parameters.get(KEEP) };

@@ -9,21 +9,9 @@ use serde_json::{Value, json};
 use skep_object::names::{dns1035_label, dns1123_subdomain};
 use skep_pools::POOLS_ONLY;
 use skep_views::collections::SERVICES;
-use skep_views::{Text, View, views};
+use skep_views::{Service, View};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::net::IpAddr;
-
-views! {
-    /// Which load balancer a Service asks for.
-    struct Balanced: View {
-        spec: BalancedSpec = "spec",
-    }
-
-    struct BalancedSpec {
-        kind: Text = "type",
-        class: Text = "loadBalancerClass",
-    }
-}
 
 fn tree(pod_port: u16, is_balanced: bool) -> Value {
     let [http, https] = pod::ingress_ports(pod_port);
@@ -81,8 +69,8 @@ pub(super) fn problem(plan: &Plan, name: &str, cluster: &dyn Cluster) -> Option<
     let remedy = if class::is_separate(name, &input, &plan.inputs.earlier) {
         // An administrator may have given the Service to another load balancer, which an update cannot undo.
         let own = service(Some(name));
-        let spec = cluster.get(&SERVICES, &own).map(|one| Balanced::decode(&one).spec).unwrap_or_default();
-        let is_given = spec.kind == "LoadBalancer" && spec.class != POOLS_ONLY;
+        let spec = cluster.get(&SERVICES, &own).map(|one| Service::decode(&one).spec).unwrap_or_default();
+        let is_given = spec.kind == "LoadBalancer" && spec.class.as_deref() != Some(POOLS_ONLY);
         refusal(name, &input).or_else(|| match (request(&input), is_given) {
             (None, false) => Some(format!(
                 "set its annotation {} to an AddressPool, or to an address in one",

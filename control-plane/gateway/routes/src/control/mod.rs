@@ -19,7 +19,8 @@ use skep_object::Object;
 use skep_object::well_known::{GATEWAY_MANAGED as MANAGED, SERVICE_NAME};
 use skep_views::collections::{CONFIG_MAPS, DAEMON_SETS, ENDPOINT_SLICES, SERVICE_ACCOUNTS, SERVICES};
 use skep_views::endpoints::Endpoint;
-use skep_views::{EndpointSlice, Text, View, views};
+use skep_views::service::Ingress;
+use skep_views::{EndpointSlice, Service, View};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -104,26 +105,15 @@ fn slices(cluster: &dyn Cluster, service: &Name) -> Vec<Arc<Object>> {
     cluster.labelled(&ENDPOINT_SLICES, &service.namespace, (SERVICE_NAME, &service.name))
 }
 
-views! {
-    /// The addresses of a Service, with the host names that the shared view lacks.
-    struct Addressed: View {
-        addresses: Box<[Address]> = "status" / "loadBalancer" / "ingress",
-    }
-
-    struct Address {
-        ip: Option<Text> = "ip",
-        hostname: Option<Text> = "hostname",
-    }
-}
-
 /// The entries of `status.loadBalancer.ingress` of a Service that the controller has made, as pairs of field and value.
 fn addresses(cluster: &dyn Cluster, service: &Name) -> Vec<(&'static str, String)> {
     let service = cluster.get(&SERVICES, service).filter(|service| is_managed(service));
-    let address = |Address { ip, hostname }| {
+    let address = |Ingress { ip, hostname, .. }| {
+        let ip = (!ip.is_empty()).then_some(ip);
         let (field, value) = ip.map(|ip| ("ip", ip)).or(hostname.map(|name| ("hostname", name)))?;
         Some((field, value.to_string()))
     };
-    service.iter().flat_map(|service| Addressed::decode(service).addresses).filter_map(address).collect()
+    service.iter().flat_map(|service| Service::decode(service).ingress).filter_map(address).collect()
 }
 
 fn has_ready_pod(cluster: &dyn Cluster) -> bool {

@@ -3,22 +3,10 @@
 use crate::{Kind, pod};
 use serde_json::{Value, json};
 use skep_object::Object;
-use skep_views::{Text, View, views};
+use skep_views::{FieldManagers, View};
 
 /// The field manager of the controller's statuses in all releases. The program of that name writes none of these kinds.
 pub const STATUS_MANAGER: &str = "kube-controller-manager";
-
-views! {
-    /// Who has written which fields of a status.
-    struct Managed: View {
-        entries: Box<[Manager]> = "metadata" / "managedFields",
-    }
-
-    struct Manager {
-        name: Text = "manager",
-        of_status: Value = "fieldsV1" / "f:status",
-    }
-}
 
 /// The kinds in whose statuses the controller writes.
 pub fn reported() -> impl Iterator<Item = Kind> {
@@ -29,11 +17,10 @@ pub fn reported() -> impl Iterator<Item = Kind> {
 
 /// The object without Skep's part of its status; none if there is no such part. Whatever another controller has written to stays.
 pub fn released(object: &Object) -> Option<Value> {
-    let (mut tree, managers) = (object.value(), Managed::decode(object).entries);
+    let (mut tree, managers) = (object.value(), FieldManagers::decode(object));
     let is_own = |path: &[&str]| {
-        let has_path =
-            |entry: &&Manager| path.iter().fold(&entry.of_status, |at, step| &at[step]).is_object();
-        let mut owners = managers.iter().filter(has_path).peekable();
+        let path = [&["f:status"][..], path].concat();
+        let mut owners = managers.of_field(&path).peekable();
         owners.peek().is_some() && owners.all(|entry| entry.name == STATUS_MANAGER)
     };
     let is_own_item =

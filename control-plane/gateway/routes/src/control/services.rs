@@ -8,25 +8,17 @@ use crate::table::Upstream;
 use crate::{GATEWAY_API, Kind, Name, Plan};
 use serde_json::{Value, json};
 use skep_object::Object;
+use skep_object::json::{list, text};
 use skep_object::names::dns1035_label;
 use skep_object::selector::is_label_value;
 use skep_views::collections::{ENDPOINT_SLICES, SERVICES};
 use skep_views::service::Port;
-use skep_views::{Text, View, views};
+use skep_views::{EndpointSlice, View};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 /// The label with the uid of the Gateway.
 const GATEWAY: &str = "gateway.skep.dev/gateway";
-
-views! {
-    /// An EndpointSlice whose endpoints are copied with all their fields.
-    struct Original: View {
-        address_type: Text = "addressType",
-        endpoints: Box<[Value]> = "endpoints",
-        ports: Box<[Port]> = "ports",
-    }
-}
 
 /// One Service of a Gateway.
 pub(super) struct Service<'a> {
@@ -159,7 +151,11 @@ fn tree(service: &Service, gateway: &Gateway, mut metadata: Value, is_shared: bo
 
 /// The EndpointSlices of a Service without their metadata, by the suffixes of their names.
 fn copies(plan: &Plan, gateway: &Name, service: &Service, cluster: &dyn Cluster) -> BTreeMap<String, Value> {
-    let copy = |source: &Original, ports: Vec<Value>| json!({"addressType": source.address_type, "endpoints": source.endpoints, "ports": ports});
+    // From the tree, so that the endpoints keep all their fields.
+    let copy = |source: &Object, ports: Vec<Value>| {
+        let tree = source.value();
+        json!({"addressType": text(&tree, "addressType"), "endpoints": list(&tree, "endpoints"), "ports": ports})
+    };
     let port = |name: &str, listener: &Listener, number: u16| json!({"name": name, "protocol": protocol(listener), "port": number});
     let mut copies = BTreeMap::new();
     if service.is_proxied {
@@ -168,10 +164,7 @@ fn copies(plan: &Plan, gateway: &Name, service: &Service, cluster: &dyn Cluster)
             .iter()
             .filter_map(|(name, (_, listener))| Some(port(name, listener, listener.pod_port?)));
         for source in slices(cluster, &pods()) {
-            copies.insert(
-                source.meta().uid.to_string(),
-                copy(&Original::decode(&source), ports.clone().collect()),
-            );
+            copies.insert(source.meta().uid.to_string(), copy(&source, ports.clone().collect()));
         }
         return copies;
     }
@@ -179,11 +172,11 @@ fn copies(plan: &Plan, gateway: &Name, service: &Service, cluster: &dyn Cluster)
         for backend in backends(plan, gateway, *at) {
             // Copies of copies could form a cycle that grows without end.
             for source in slices(cluster, &backend.service).into_iter().filter(|source| !is_managed(source)) {
-                let slice = Original::decode(&source);
+                let slice = EndpointSlice::decode(&source);
                 let target = slice.ports.iter().find(|port| port.name == *backend.port);
                 if let Some(number) = target.and_then(Port::number) {
                     let suffix = format!("{name}-{number}-{}", source.meta().uid);
-                    copies.insert(suffix, copy(&slice, vec![port(name, listener, number)]));
+                    copies.insert(suffix, copy(&source, vec![port(name, listener, number)]));
                 }
             }
         }

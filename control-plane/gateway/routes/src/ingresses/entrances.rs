@@ -3,11 +3,12 @@
 //!
 //! The Service of a class is the only record of its ports, so no other class gets them while an address still leads there.
 
-use crate::class::{self, Class, ClassSpec};
+use crate::class::{self, Class};
 use crate::inputs::Inputs;
 use crate::outputs::Outputs;
 use crate::table::{Listener, Port, Table};
 use crate::{Key, Kind, Name, pod};
+use skep_views::ingress::ClassSpec;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 

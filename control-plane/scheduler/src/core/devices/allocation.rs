@@ -5,10 +5,10 @@ use super::inventory::NodeAccess;
 use super::request::{Alternative, ClaimRequest, refers};
 use super::search::Selection;
 use super::usage::{AllocatedDevice, Amounts};
-use super::views::Rule;
 use serde_json::{Value, json};
 use skep_object::json::list;
 use skep_views::FromTree;
+use skep_views::devices::Rule;
 use std::collections::BTreeMap;
 
 /// The field with the ID of a share.

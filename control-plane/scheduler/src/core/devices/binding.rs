@@ -1,9 +1,9 @@
 //! Devices that need time after their allocation, such as those that are attached over a fabric (KEP-5007): the pod is bound once their
 //! driver reports that they are ready.
 
-use super::views::{Allocated, Granted, GrantedDevice};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
+use skep_views::devices::{Allocated, GrantedDevice, ResourceClaim};
 use skep_views::{Condition, ConditionStatus, FromTree, Text};
 
 /// How long a driver may take, counted from the allocation.
@@ -22,18 +22,22 @@ pub enum Readiness {
 
 /// Whether a device in `status.allocation` of a claim has conditions for binding pods.
 pub fn has_binding_conditions(allocation: &Value) -> bool {
-    Allocated::from_tree(allocation).results.iter().any(|result| !result.binding_conditions.is_empty())
+    Allocated::from_tree(allocation)
+        .results
+        .iter()
+        .flatten()
+        .any(|result| !result.binding_conditions.is_empty())
 }
 
 /// Whether the devices of a claim are ready.
 pub fn readiness(claim: &Value, now: Timestamp) -> Readiness {
-    let Granted { metadata, status } = Granted::from_tree(claim);
+    let ResourceClaim { metadata, status, .. } = ResourceClaim::from_tree(claim);
     let name = metadata.name;
     let Some(allocation) = status.allocation else {
         return Readiness::Failed(format!("claim {name} lost its devices in the meantime"));
     };
     let mut is_ready = true;
-    for result in &allocation.results {
+    for result in allocation.results.iter().flatten() {
         let GrantedDevice { driver, pool, device, share, .. } = result;
         let is_same = |one: &&GrantedDevice| {
             (&one.driver, &one.pool, &one.device, &one.share) == (driver, pool, device, share)

@@ -2,12 +2,13 @@
 
 use super::capacity::Capacity;
 use super::usage::DevicesInUse;
-use super::views::{Entry, NodeSelector, Slice, SliceSpec};
+use super::views::{Entry, Slice, SliceSpec};
 use crate::core::model::Node;
 use serde_json::Value;
 use skep_object::Quantity;
 use skep_object::selector::NodeTerm;
 use skep_object::taint::Taint;
+use skep_views::devices::NodeSelector;
 use skep_views::{DeviceTaintRule, FromTree};
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet, HashMap};

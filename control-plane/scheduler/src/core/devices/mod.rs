@@ -30,8 +30,8 @@ use skep_object::Quantity;
 use skep_object::device_claims::{is_reserved_for, users};
 use skep_object::selector::NodeTerm;
 use skep_views::FromTree;
+use skep_views::devices::ResourceClaim;
 use std::sync::{Arc, OnceLock};
-use views::Granted;
 
 /// Worded as upstream's.
 const ELSEWHERE: &str = "resourceclaim not available on the node";
@@ -65,9 +65,9 @@ pub struct AllocatedClaim {
 impl AllocatedClaim {
     /// Reads a claim for the pod with this uid.
     pub fn read(claim: &Value, pod: &str) -> Self {
-        let Granted { metadata, status } = Granted::from_tree(claim);
+        let ResourceClaim { metadata, status, .. } = ResourceClaim::from_tree(claim);
         AllocatedClaim {
-            name: metadata.name,
+            name: metadata.name.to_string(),
             nodes: status.allocation.and_then(|allocation| Some(allocation.nodes?.parse())),
             is_free: users(claim).is_empty() || users(claim).len() == 1 && is_reserved_for(claim, pod),
         }

@@ -5,21 +5,10 @@ use super::request::BLOCKING_EFFECTS;
 use crate::core::work;
 use serde_json::Value;
 use skep_object::Object;
-use skep_views::{DeviceTaintRule, View, views};
+use skep_views::devices::ResourceSlice;
+use skep_views::{DeviceTaintRule, View};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-
-views! {
-    /// A ResourceSlice without its devices.
-    struct Member: View {
-        spec: MemberSpec = "spec",
-    }
-
-    struct MemberSpec {
-        driver: String = "driver",
-        pool: String = "pool" / "name",
-    }
-}
 
 #[derive(Default)]
 struct Pool {
@@ -46,7 +35,7 @@ impl Pools {
         self.inventory = None;
         for (slice, is_present) in [(old, false), (new, true)] {
             let Some(slice) = slice else { continue };
-            let MemberSpec { driver, pool } = Member::decode(slice).spec;
+            let (driver, pool) = ResourceSlice::decode(slice).spec.pool_id();
             let key = [driver, pool];
             let Pool { mut slices, .. } = self.pools.remove(&key).unwrap_or_default();
             match is_present {

@@ -4,12 +4,12 @@ use super::NoDevices;
 use super::capacity::Capacity;
 use super::inventory::Device;
 use super::usage::Amounts;
-use super::views::{CelSelector, Class, Demand, Request, Requested, Rule};
 use serde_json::Value;
 use skep_api::expressions::devices::{Compilation, DeviceCondition, DeviceValues};
 use skep_object::Quantity;
 use skep_object::device_claims::{ADMIN_ACCESS, DEVICES_MAX};
 use skep_object::taint::{Toleration, find_untolerated};
+use skep_views::devices::{CelSelector, Demand, DeviceClass, Request, ResourceClaim, Rule};
 use skep_views::{FromTree, Text};
 use std::sync::Arc;
 
@@ -50,8 +50,8 @@ pub struct ClaimRequest {
 impl ClaimRequest {
     /// Reads a claim. The error says what it waits for.
     pub fn read(claim: &Value, definitions: &Definitions<'_>) -> Result<Self, String> {
-        let Requested { metadata, devices } = Requested::from_tree(claim);
-        let name = metadata.name;
+        let ResourceClaim { metadata, devices, .. } = ResourceClaim::from_tree(claim);
+        let name = metadata.name.to_string();
         let mut requests: Vec<Arc<[Alternative]>> = Vec::new();
         for request in devices.requests {
             requests.push(Arc::from(alternatives(&name, request, definitions)?));
@@ -147,7 +147,7 @@ impl Alternative {
         let class = class.ok_or_else(|| {
             format!("claim {claim}, request {name}: device class {class_name} does not exist")
         })?;
-        let spec = Class::from_tree(&class).spec;
+        let spec = DeviceClass::from_tree(&class).spec;
         let mut all = selectors(&spec.selectors, &format!("class {class_name}"), definitions)?;
         all.extend(selectors(&row.selectors, &format!("claim {claim}, request {name}"), definitions)?);
         if row.admin_access && !definitions.admin_access {

@@ -3,16 +3,16 @@
 use super::allocation::Allocation;
 use super::inventory::DeviceId;
 use super::usage::AllocatedDevice;
-use super::views::{Granted, GrantedDevice, Identity};
 use serde_json::{Value, json};
 use skep_object::Meta;
 use skep_object::device_claims::{allocation, is_reserved_for, users};
 use skep_object::json::is_deleting;
-use skep_views::FromTree;
+use skep_views::devices::{GrantedDevice, ResourceClaim};
+use skep_views::{FromTree, Header, ObjectMeta};
 
 /// What a claim keeps from others.
 pub fn allocated_devices(claim: &Value) -> Vec<AllocatedDevice> {
-    let results = Granted::from_tree(claim).status.allocation.unwrap_or_default().results;
+    let claim = ResourceClaim::from_tree(claim);
     let device = |result: &GrantedDevice| {
         let [driver, pool, device] =
             [&result.driver, &result.pool, &result.device].map(|name| name.as_str().into());
@@ -20,7 +20,7 @@ pub fn allocated_devices(claim: &Value) -> Vec<AllocatedDevice> {
         let is_share = result.share.as_ref().is_some_and(|id| !id.is_empty());
         AllocatedDevice { id: DeviceId { driver, pool, device }, share: is_share.then(|| consumed.collect()) }
     };
-    results.iter().filter(|result| !result.admin_access).map(device).collect()
+    claim.granted().iter().filter(|result| !result.admin_access).map(device).collect()
 }
 
 fn status(claim: &mut Value) -> Option<&mut serde_json::Map<String, Value>> {
@@ -33,7 +33,7 @@ fn status(claim: &mut Value) -> Option<&mut serde_json::Map<String, Value>> {
 
 /// Reserves a claim for a pod, and allocates these devices for it unless it has some already. Returns whether that changes the claim.
 pub fn reserve(claim: &mut Value, pod: &Meta, devices: Option<&Allocation>) -> Result<bool, String> {
-    let Identity { name, uid } = Granted::from_tree(claim).metadata;
+    let ObjectMeta { name, uid, .. } = Header::from_tree(claim).metadata;
     let failed = |why: &str| Err(format!("claim {name} {why} in the meantime"));
     if is_deleting(claim) {
         return failed("got deleted");

@@ -1,15 +1,18 @@
 //! Reads the kinds of Cilium.
 
-use super::{Announcement, Copied, PoolSpec, Translation, exact, is_set, selects};
+use super::{Announcement, PoolSpec, Translation, exact, is_set, selects};
 use crate::report::name_of;
-use crate::views::{BalancedSpec, CiliumConfig, Seen, Whole};
+use crate::views::{CiliumConfig, SourceObject};
 use serde_json::{Value, json};
-use skep_views::{Text, views};
+use skep_views::raw::Raw;
+use skep_views::service::ServiceSpec;
+use skep_views::{Text, WithTree, views};
 
 const GROUP: &str = "cilium.io/";
 /// The label by which selectors of Services name a namespace.
 pub(super) const NAMESPACE: &str = "io.kubernetes.service.namespace";
 
+// Raw fields are copied into a translation whatever their types, so that the validation of the result judges them.
 views! {
     /// The spec of a CiliumLoadBalancerIPPool.
     struct IpPool {
@@ -17,7 +20,7 @@ views! {
         cidrs: Box<[Block]> = "cidrs",
         allow_ends: Text = "allowFirstLastIPs",
         disabled: bool = "disabled",
-        services: Copied = "serviceSelector",
+        services: Raw = "serviceSelector",
     }
 
     struct Block {
@@ -28,8 +31,8 @@ views! {
 
     /// The spec of a CiliumL2AnnouncementPolicy.
     struct Layer2 {
-        nodes: Copied = "nodeSelector",
-        services: Copied = "serviceSelector",
+        nodes: Raw = "nodeSelector",
+        services: Raw = "serviceSelector",
         load_balancer_ips: bool = "loadBalancerIPs",
         external_ips: bool = "externalIPs",
         interfaces: Box<[Text]> = "interfaces",
@@ -37,24 +40,24 @@ views! {
 
     /// The spec of a CiliumBGPClusterConfig.
     struct ClusterConfig {
-        nodes: Copied = "nodeSelector",
-        instances: Box<[Whole<Instance>]> = "bgpInstances",
+        nodes: Raw = "nodeSelector",
+        instances: Box<[WithTree<Instance>]> = "bgpInstances",
     }
 
     struct Instance {
-        asn: Copied = "localASN",
-        peers: Box<[Whole<Peer>]> = "peers",
+        asn: Raw = "localASN",
+        peers: Box<[WithTree<Peer>]> = "peers",
     }
 
     struct Peer {
         address: Text = "peerAddress",
-        asn: Copied = "peerASN",
+        asn: Raw = "peerASN",
         config: Option<Text> = "peerConfigRef" / "name",
     }
 
     /// The spec of a CiliumBGPPeerConfig.
     struct PeerConfig {
-        transport: Whole<Transport> = "transport",
+        transport: WithTree<Transport> = "transport",
         hold_seconds: Option<u64> = "timers" / "holdTimeSeconds",
         secret: Text = "authSecretRef",
         restart: Restart = "gracefulRestart",
@@ -62,7 +65,7 @@ views! {
     }
 
     struct Transport {
-        port: Copied = "peerPort",
+        port: Raw = "peerPort",
     }
 
     struct Restart {
@@ -82,8 +85,8 @@ views! {
 
     struct Advertisement {
         kind: Text = "advertisementType",
-        attributes: Whole<Attributes> = "attributes",
-        service: Whole<Addresses> = "service",
+        attributes: WithTree<Attributes> = "attributes",
+        service: WithTree<Addresses> = "service",
         selector: Value = "selector",
     }
 
@@ -115,18 +118,18 @@ pub(super) fn read(to: &mut Translation<'_>) {
 }
 
 /// A selector, of which a missing one selects everything.
-fn or_all(Copied(selector): &Copied) -> Value {
+fn or_all(Raw(selector): &Raw) -> Value {
     if selector.is_null() { json!({}) } else { selector.clone() }
 }
 
 /// An announcement of all pools, for the Services that a selector chooses.
-fn announcement(to: &Translation<'_>, object: &Seen, services: Value) -> Announcement {
+fn announcement(to: &Translation<'_>, object: &SourceObject, services: Value) -> Announcement {
     let pools = to.all(GROUP, "CiliumLoadBalancerIPPool").map(|pool| pool.name().to_owned()).collect();
     Announcement { origin: name_of(object), pools, services, nodes: json!({}), ..Announcement::default() }
 }
 
-fn pool(to: &mut Translation<'_>, object: &Seen) {
-    let spec: Whole<IpPool> = object.spec();
+fn pool(to: &mut Translation<'_>, object: &SourceObject) {
+    let spec: WithTree<IpPool> = object.spec();
     to.rest(object, &spec, "blocks cidrs allowFirstLastIPs disabled serviceSelector");
     let entry = |block: &Block| match [&*block.cidr, &block.start, &block.stop] {
         ["", start, ""] => start.to_owned(),
@@ -134,7 +137,7 @@ fn pool(to: &mut Translation<'_>, object: &Seen) {
         [cidr, ..] => exact(cidr, spec.allow_ends != "No"),
     };
     let addresses = spec.blocks.iter().chain(&spec.cidrs).map(entry).collect();
-    let Copied(selector) = &spec.services;
+    let Raw(selector) = &spec.services;
     let label = &selector["matchLabels"][NAMESPACE];
     let namespaces = json!((*selector == json!({"matchLabels": {NAMESPACE: label}})).then_some([label]));
     // A pool for chosen Services must not serve all others.
@@ -147,11 +150,10 @@ fn pool(to: &mut Translation<'_>, object: &Seen) {
     to.add_pool(PoolSpec { addresses, auto_assign, namespaces, ..PoolSpec::default() }, object);
 }
 
-fn layer2(to: &mut Translation<'_>, object: &Seen) {
-    let spec: Whole<Layer2> = object.spec();
+fn layer2(to: &mut Translation<'_>, object: &SourceObject) {
+    let spec: WithTree<Layer2> = object.spec();
     to.rest(object, &spec, "nodeSelector serviceSelector loadBalancerIPs externalIPs interfaces");
-    let has_external_ips =
-        |one: &Seen| one.spec::<BalancedSpec>().external_ips.is_some_and(|all| !all.is_empty());
+    let has_external_ips = |one: &SourceObject| !one.spec::<ServiceSpec>().external_ips.is_empty();
     if spec.external_ips && to.all("v1", "Service").any(has_external_ips) {
         to.lost(object, "externalIPs");
     }
@@ -175,10 +177,16 @@ fn layer2(to: &mut Translation<'_>, object: &Seen) {
     }
 }
 
-fn peer(to: &mut Translation<'_>, object: &Seen, nodes: &Copied, instance: &Instance, own: &Whole<Peer>) {
+fn peer(
+    to: &mut Translation<'_>,
+    object: &SourceObject,
+    nodes: &Raw,
+    instance: &Instance,
+    own: &WithTree<Peer>,
+) {
     to.rest(object, own, "name peerAddress peerASN peerConfigRef");
     let config = to.all(GROUP, "CiliumBGPPeerConfig").find(|one| Some(one.name()) == own.config.as_deref());
-    let spec: Whole<PeerConfig> = config.map(Seen::spec).unwrap_or_default();
+    let spec: WithTree<PeerConfig> = config.map(SourceObject::spec).unwrap_or_default();
     let config = config.unwrap_or(object);
     to.rest(config, &spec, "transport timers authSecretRef gracefulRestart ebgpMultihop families");
     to.rest(config, &spec.transport, "peerPort");
@@ -191,7 +199,8 @@ fn peer(to: &mut Translation<'_>, object: &Seen, nodes: &Copied, instance: &Inst
         "nodeSelector": nodes, "holdTimeSeconds": spec.hold_seconds.unwrap_or(90),
         "gracefulRestartSeconds": spec.restart.seconds.filter(|_| spec.restart.enabled),
     });
-    let is_chosen = |one: &&Seen| spec.families.iter().any(|family| selects(&family.advertisements, one));
+    let is_chosen =
+        |one: &&SourceObject| spec.families.iter().any(|family| selects(&family.advertisements, one));
     for origin in to.all(GROUP, "CiliumBGPAdvertisement").filter(is_chosen) {
         for entry in origin.spec::<Advertisements>().entries {
             advertisement(to, origin, &entry, &own_name, &mut peer);
@@ -202,7 +211,7 @@ fn peer(to: &mut Translation<'_>, object: &Seen, nodes: &Copied, instance: &Inst
 
 fn advertisement(
     to: &mut Translation<'_>,
-    object: &Seen,
+    object: &SourceObject,
     entry: &Advertisement,
     peer: &str,
     spec: &mut Value,

@@ -1,37 +1,39 @@
 //! Reads the kinds of MetalLB.
 
-use super::{Announcement, Copied, PoolSpec, Translation, exact, is_set, selects};
+use super::{Announcement, PoolSpec, Translation, exact, is_set, selects};
 use crate::report::name_of;
-use crate::views::{NamedValue, Seen, Whole};
+use crate::views::SourceObject;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::{Value, json};
 use skep_pools::Range;
-use skep_views::{Text, views};
+use skep_views::raw::Raw;
+use skep_views::{Text, WithTree, views};
 
 const GROUP: &str = "metallb.io/";
 
+// Raw fields are copied into a translation whatever their types, so that the validation of the result judges them.
 views! {
     /// The spec of an IPAddressPool.
     struct IpPool {
         addresses: Box<[String]> = "addresses",
         auto_assign: Option<bool> = "autoAssign",
         avoids_ends: bool = "avoidBuggyIPs",
-        allocation: Whole<Allocation> = "serviceAllocation",
+        allocation: WithTree<Allocation> = "serviceAllocation",
     }
 
     struct Allocation {
-        namespaces: Copied = "namespaces",
-        namespace_selectors: Copied = "namespaceSelectors",
-        service_selectors: Copied = "serviceSelectors",
+        namespaces: Raw = "namespaces",
+        namespace_selectors: Raw = "namespaceSelectors",
+        service_selectors: Raw = "serviceSelectors",
     }
 
     /// The spec of a BGPPeer.
     struct Peer {
-        address: Copied = "peerAddress",
-        port: Copied = "peerPort",
-        asn: Copied = "peerASN",
-        own_asn: Copied = "myASN",
-        source_address: Copied = "sourceAddress",
+        address: Raw = "peerAddress",
+        port: Raw = "peerPort",
+        asn: Raw = "peerASN",
+        own_asn: Raw = "myASN",
+        source_address: Raw = "sourceAddress",
         hold_time: Text = "holdTime",
         nodes: Box<[Value]> = "nodeSelectors",
         password: Text = "password",
@@ -51,7 +53,12 @@ views! {
 
     /// The spec of a Community.
     struct Community {
-        aliases: Box<[NamedValue]> = "communities",
+        aliases: Box<[Alias]> = "communities",
+    }
+
+    struct Alias {
+        name: Text = "name",
+        value: Text = "value",
     }
 }
 
@@ -62,8 +69,8 @@ pub(super) fn read(to: &mut Translation<'_>) {
     to.all(GROUP, "BGPAdvertisement").for_each(|object| announcement(to, object));
 }
 
-fn pool(to: &mut Translation<'_>, object: &Seen) {
-    let spec: Whole<IpPool> = object.spec();
+fn pool(to: &mut Translation<'_>, object: &SourceObject) {
+    let spec: WithTree<IpPool> = object.spec();
     let IpPool { addresses, auto_assign, avoids_ends, allocation } = &*spec;
     to.rest(object, &spec, "addresses autoAssign avoidBuggyIPs serviceAllocation");
     to.rest(object, allocation, "namespaces");
@@ -87,8 +94,8 @@ fn pool(to: &mut Translation<'_>, object: &Seen) {
     to.add_pool(pool, object);
 }
 
-fn peer(to: &mut Translation<'_>, object: &Seen) {
-    let (spec, own_name) = (object.spec::<Whole<Peer>>(), object.name());
+fn peer(to: &mut Translation<'_>, object: &SourceObject) {
+    let (spec, own_name) = (object.spec::<WithTree<Peer>>(), object.name());
     let known = "myASN peerASN peerAddress peerPort sourceAddress holdTime keepaliveTime connectTime routerID nodeSelectors password \
                  passwordSecret enableGracefulRestart ebgpMultiHop disableMP dualStackAddressFamily";
     to.rest(object, &spec, known);
@@ -105,8 +112,8 @@ fn peer(to: &mut Translation<'_>, object: &Seen) {
     to.add_peer(own_name, peer, object);
 }
 
-fn announcement(to: &mut Translation<'_>, object: &Seen) {
-    let (mut spec, origin) = (object.spec::<Whole<Advertisement>>(), name_of(object));
+fn announcement(to: &mut Translation<'_>, object: &SourceObject) {
+    let (mut spec, origin) = (object.spec::<WithTree<Advertisement>>(), name_of(object));
     for (field, single) in [("aggregationLength", 32), ("aggregationLengthV6", 128)] {
         if spec.tree[field] == single {
             spec.tree[field].take();
@@ -114,11 +121,12 @@ fn announcement(to: &mut Translation<'_>, object: &Seen) {
     }
     to.rest(object, &spec, "ipAddressPool* nodeSelectors serviceSelectors interfaces communities peers");
     let (named, selectors) = (&spec.pools, &spec.pool_selectors);
-    let is_chosen =
-        |pool: &Seen| named.contains(&pool.metadata.name) || selectors.iter().any(|it| selects(it, pool));
+    let is_chosen = |pool: &SourceObject| {
+        named.contains(&pool.metadata.name) || selectors.iter().any(|it| selects(it, pool))
+    };
     let pools =
         to.all(GROUP, "IPAddressPool").filter(|pool| named.len() + selectors.len() == 0 || is_chosen(pool));
-    let name = |one: &Seen| one.name().to_owned();
+    let name = |one: &SourceObject| one.name().to_owned();
     let peers = if spec.peers.is_empty() {
         to.all(GROUP, "BGPPeer").map(name).collect()
     } else {

@@ -11,10 +11,8 @@ mod tests;
 use crate::Report;
 use crate::add_ons::is_among;
 use crate::report::name_of;
-use crate::views::{Balanced, BalancedSpec, Seen, Whole};
-use serde::de::value::SeqAccessDeserializer;
-use serde::de::{MapAccess, SeqAccess};
-use serde::{Deserialize, Serialize};
+use crate::views::SourceObject;
+use serde::Serialize;
 use serde_json::{Value, json};
 use skep_base::cidr;
 use skep_object::json::list;
@@ -22,8 +20,8 @@ use skep_object::{FieldError, LabelSelector, well_known::HOSTNAME};
 use skep_pools::{
     BgpPeer, GROUP, PASSWORDS_NAME, PASSWORDS_NAMESPACE, POOL_MANAGER, POOLS_ONLY, Pool, Range, VERSION,
 };
-use skep_views::decode::{Field, Mode};
-use skep_views::{FromTree, views};
+use skep_views::service::ServiceSpec;
+use skep_views::{FromTree, Secret, Service, WithTree};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
@@ -31,48 +29,20 @@ use std::net::IpAddr;
 pub(crate) const KINDS: &str = "IPAddressPool L2Advertisement BGPAdvertisement Community CiliumLoadBalancerIPPool CiliumL2AnnouncementPolicy \
                                 CiliumBGPClusterConfig CiliumBGPPeerConfig CiliumBGPAdvertisement";
 
-views! {
-    /// A Secret for a BGP peer.
-    struct Password {
-        encoded: Option<String> = "data" / "password",
-    }
-}
-
-/// A field that is copied into a translation whatever its type, so that the validation of the result judges it.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-struct Copied(Value);
-
-impl Field for Copied {
-    fn from_text(text: &str) -> Option<Self> {
-        Some(Copied(text.into()))
-    }
-
-    fn from_bool(value: bool) -> Option<Self> {
-        Some(Copied(value.into()))
-    }
-
-    fn from_integer(value: i64) -> Option<Self> {
-        Some(Copied(value.into()))
-    }
-
-    fn from_list<'de, A: SeqAccess<'de>>(list: A, _: Mode) -> Result<Option<Self>, A::Error> {
-        Ok(Some(Copied(Value::deserialize(SeqAccessDeserializer::new(list))?)))
-    }
-
-    fn from_map<'de, A: MapAccess<'de>>(map: A, mode: Mode) -> Result<Option<Self>, A::Error> {
-        Ok(Value::from_map(map, mode)?.map(Copied))
-    }
+/// The password in a Secret for a BGP peer, in base64.
+fn password(secret: &SourceObject) -> Option<String> {
+    secret.read::<Secret>().data.get("password").map(str::to_owned)
 }
 
 /// Whether the translation needs an object.
-pub(crate) fn needs(object: &Seen) -> bool {
+pub(crate) fn needs(object: &SourceObject) -> bool {
     match &*object.kind {
         "Namespace" | "Node" | "AddressPool" | "BGPPeer" => true,
         "Service" => {
-            let spec: BalancedSpec = object.spec();
-            spec.kind == "LoadBalancer" || spec.external_ips.is_some()
+            let spec: ServiceSpec = object.spec();
+            spec.kind == "LoadBalancer" || !spec.external_ips.is_empty()
         }
-        "Secret" => object.read::<Password>().encoded.is_some() || object.name() == PASSWORDS_NAME,
+        "Secret" => password(object).is_some() || object.name() == PASSWORDS_NAME,
         "ConfigMap" => object.name() == "cilium-config",
         kind => is_among(KINDS, kind),
     }
@@ -116,7 +86,7 @@ struct Peer {
 
 /// A translation in progress.
 struct Translation<'a> {
-    seen: &'a [Seen],
+    seen: &'a [SourceObject],
     report: &'a mut Report,
     /// By name.
     pools: BTreeMap<String, PoolSpec>,
@@ -128,7 +98,7 @@ struct Translation<'a> {
 }
 
 /// Whether a selector matches an object. Cilium also selects Services by labels for their namespace and name.
-fn selects(selector: &Value, object: &Seen) -> bool {
+fn selects(selector: &Value, object: &SourceObject) -> bool {
     let own = [(cilium::NAMESPACE, object.namespace()), ("io.kubernetes.service.name", object.name())];
     let labels =
         object.metadata.labels.iter().chain(own).map(|(key, value)| (key.into(), value.into())).collect();
@@ -147,8 +117,8 @@ fn exact(entry: &str, has_ends: bool) -> String {
     format!("{first}-{last}")
 }
 
-fn addresses(service: &Seen) -> impl Iterator<Item = IpAddr> {
-    service.read::<Balanced>().ingress.into_iter().filter_map(|one| one.ip.parse().ok())
+fn addresses(service: &SourceObject) -> impl Iterator<Item = IpAddr> {
+    service.read::<Service>().ingress.into_iter().filter_map(|one| one.ip.parse().ok())
 }
 
 fn object(kind: &str, name: &str, mut spec: Value) -> Value {
@@ -158,7 +128,7 @@ fn object(kind: &str, name: &str, mut spec: Value) -> Value {
 }
 
 /// Translates the objects of MetalLB if it is left out, and those of Cilium. Returns the new objects, and the changed ones.
-pub(crate) fn translate(seen: &[Seen], has_metallb: bool, report: &mut Report) -> Vec<Value> {
+pub(crate) fn translate(seen: &[SourceObject], has_metallb: bool, report: &mut Report) -> Vec<Value> {
     let (pools, peers, announcements, passwords, objects) = Default::default();
     let mut translation = Translation { seen, report, pools, peers, announcements, passwords, objects };
     if has_metallb {
@@ -170,29 +140,33 @@ pub(crate) fn translate(seen: &[Seen], has_metallb: bool, report: &mut Report) -
 
 impl<'a> Translation<'a> {
     /// The objects of a kind, whose API version has this beginning.
-    fn all(&self, version: &'a str, kind: &'a str) -> impl Iterator<Item = &'a Seen> + Clone + use<'a> {
+    fn all(
+        &self,
+        version: &'a str,
+        kind: &'a str,
+    ) -> impl Iterator<Item = &'a SourceObject> + Clone + use<'a> {
         self.seen.iter().filter(move |one| one.kind == kind && one.api_version.starts_with(version))
     }
 
     /// Reports the fields that are set in a part of an object, other than those that are translated or make no difference.
-    fn rest<T: FromTree>(&mut self, object: &Seen, part: &Whole<T>, known: &str) {
-        for (field, value) in part.fields() {
+    fn rest<T: FromTree>(&mut self, object: &SourceObject, part: &WithTree<T>, known: &str) {
+        for (field, value) in part.tree.as_object().into_iter().flatten() {
             if is_set(value) && !is_among(known, field) {
                 self.lost(object, field);
             }
         }
     }
 
-    fn lost(&mut self, object: &Seen, field: &str) {
+    fn lost(&mut self, object: &SourceObject, field: &str) {
         self.problem(object, &format!("Skep cannot express this {field}. Check that you can do without it."));
     }
 
-    fn problem(&mut self, object: &Seen, text: &str) {
+    fn problem(&mut self, object: &SourceObject, text: &str) {
         self.report.problem(text, &name_of(object));
     }
 
     /// Whether the name for a new pool or peer is free. `is_new` says whether the translation has none of that name.
-    fn is_free(&mut self, kind: &'a str, name: &str, is_new: bool, origin: &Seen) -> bool {
+    fn is_free(&mut self, kind: &'a str, name: &str, is_new: bool, origin: &SourceObject) -> bool {
         let is_free = is_new && self.all(GROUP, kind).all(|one| one.name() != name);
         if !is_free {
             self.problem(origin, &format!("There is another {kind} {name}. Rename one of them."));
@@ -201,7 +175,7 @@ impl<'a> Translation<'a> {
     }
 
     /// Adds a pool with the name of its origin, unless that is taken.
-    fn add_pool(&mut self, spec: PoolSpec, origin: &Seen) {
+    fn add_pool(&mut self, spec: PoolSpec, origin: &SourceObject) {
         let name = origin.name();
         if self.is_free("AddressPool", name, !self.pools.contains_key(name), origin) {
             self.pools.insert(name.to_owned(), spec);
@@ -209,20 +183,20 @@ impl<'a> Translation<'a> {
     }
 
     /// Adds a peer, unless its name is taken.
-    fn add_peer(&mut self, name: &str, spec: Value, origin: &Seen) {
+    fn add_peer(&mut self, name: &str, spec: Value, origin: &SourceObject) {
         if self.is_free("BGPPeer", name, !self.peers.contains_key(name), origin) {
             self.peers.insert(name.to_owned(), Peer { spec, pools: Vec::new() });
         }
     }
 
-    fn secret(&self, namespace: &str, name: &str) -> Option<&'a Seen> {
+    fn secret(&self, namespace: &str, name: &str) -> Option<&'a SourceObject> {
         self.all("v1", "Secret").find(|one| (one.namespace(), one.name()) == (namespace, name))
     }
 
     /// Copies the password of a peer from a Secret.
-    fn password(&mut self, peer: &str, namespace: &str, secret: &str, origin: &Seen) {
+    fn password(&mut self, peer: &str, namespace: &str, secret: &str, origin: &SourceObject) {
         match self.secret(namespace, secret) {
-            Some(secret) => drop(self.passwords.insert(peer.to_owned(), secret.read::<Password>().encoded)),
+            Some(secret) => drop(self.passwords.insert(peer.to_owned(), password(secret))),
             None if secret.is_empty() => {}
             None => {
                 self.problem(origin, "The Secret with the password of these objects is missing. Create it.")
@@ -238,7 +212,7 @@ impl<'a> Translation<'a> {
             _ => {
                 self.report
                     .change("Skep has one selector, so it lists the nodes that these select now.", origin);
-                let is_chosen = |node: &&Seen| selectors.iter().any(|one| selects(one, node));
+                let is_chosen = |node: &&SourceObject| selectors.iter().any(|one| selects(one, node));
                 let nodes = self.all("v1", "Node").filter(is_chosen);
                 let names: Vec<_> = nodes.map(|node| node.label(HOSTNAME)).collect();
                 json!({"matchExpressions": [{"key": HOSTNAME, "operator": "In", "values": names}]})
@@ -247,8 +221,8 @@ impl<'a> Translation<'a> {
     }
 
     /// Completes a pool by its announcements, and so that its Services keep their addresses.
-    fn announce(&mut self, own_name: &str, spec: &mut PoolSpec, services: &[&Seen]) {
-        let (pool, any) = (format!("AddressPool {own_name}"), [&Seen::default()]);
+    fn announce(&mut self, own_name: &str, spec: &mut PoolSpec, services: &[&SourceObject]) {
+        let (pool, any) = (format!("AddressPool {own_name}"), [&SourceObject::default()]);
         let samples = if services.is_empty() { &any[..] } else { services };
         let applies = |one: &&Announcement| {
             one.pools.iter().any(|name| name == own_name)
@@ -295,15 +269,15 @@ impl<'a> Translation<'a> {
         if !is_set(&spec.namespaces)
             && held.any(|(ip, namespace)| *owners.entry(ip).or_insert(namespace) != namespace)
         {
-            spec.namespaces = self.all("v1", "Namespace").map(Seen::name).collect();
+            spec.namespaces = self.all("v1", "Namespace").map(SourceObject::name).collect();
             let text = "Services of several namespaces share an address, so these pools list all namespaces. Add new ones there.";
             self.report.change(text, &pool);
         }
     }
 
     /// Lets Skep's controller take the addresses of a Service for its own, if the pools have them.
-    fn adopt(&mut self, service: &Seen, pools: &[Pool]) {
-        let BalancedSpec { kind, class, .. } = service.spec();
+    fn adopt(&mut self, service: &SourceObject, pools: &[Pool]) {
+        let ServiceSpec { kind, class, .. } = service.spec();
         let class = class.unwrap_or_default();
         let held: Vec<IpAddr> = addresses(service).collect();
         let namespace = service.namespace();
@@ -338,7 +312,8 @@ impl<'a> Translation<'a> {
         let is_used = has_metallb || !self.pools.is_empty();
         for (own_name, mut spec) in std::mem::take(&mut self.pools) {
             let ranges: Vec<Range> = spec.addresses.iter().filter_map(|one| one.parse().ok()).collect();
-            let is_in = |one: &&Seen| addresses(one).any(|ip| ranges.iter().any(|range| range.contains(ip)));
+            let is_in =
+                |one: &&SourceObject| addresses(one).any(|ip| ranges.iter().any(|range| range.contains(ip)));
             self.announce(&own_name, &mut spec, &Vec::from_iter(services.clone().filter(is_in)));
             pools.extend(self.keep(object("AddressPool", &own_name, json!(spec)), Pool::parse));
         }
@@ -352,23 +327,23 @@ impl<'a> Translation<'a> {
             let metadata = json!({"namespace": PASSWORDS_NAMESPACE, "name": PASSWORDS_NAME});
             let new = json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata});
             let mut secret =
-                self.secret(PASSWORDS_NAMESPACE, PASSWORDS_NAME).cloned().unwrap_or(Seen::new(new));
+                self.secret(PASSWORDS_NAMESPACE, PASSWORDS_NAME).cloned().unwrap_or(SourceObject::new(new));
             self.passwords.iter().for_each(|(peer, password)| secret.tree["data"][peer] = json!(password));
             let text = "The passwords of BGP peers are copied to a Secret that all nodes can read.";
             self.report.change(text, &name_of(&secret));
             self.objects.push(secret.tree);
         }
-        let is_of_cilium = |one: &Seen| {
-            one.spec::<BalancedSpec>().class.is_some_and(|class| class.starts_with("io.cilium/"))
+        let is_of_cilium = |one: &SourceObject| {
+            one.spec::<ServiceSpec>().class.is_some_and(|class| class.starts_with("io.cilium/"))
         };
-        let is_affected = |one: &&Seen| is_used || is_of_cilium(one);
+        let is_affected = |one: &&SourceObject| is_used || is_of_cilium(one);
         services.filter(is_affected).for_each(|service| self.adopt(service, &pools));
         self.objects
     }
 
     /// Adds a new object if it is valid.
     fn keep<T>(&mut self, object: Value, parse: fn(&Value) -> Result<T, Vec<FieldError>>) -> Option<T> {
-        let (parsed, object) = (parse(&object), Seen::new(object));
+        let (parsed, object) = (parse(&object), SourceObject::new(object));
         for error in parsed.as_ref().err().into_iter().flatten() {
             self.problem(
                 &object,

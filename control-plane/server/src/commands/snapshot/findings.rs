@@ -8,39 +8,11 @@ use skep_object::Object;
 use skep_object::well_known::HOSTNAME;
 use skep_registry::cache::{REGISTRY, prefix_of};
 use skep_store::KeyValue;
-use skep_views::pod::FieldRequirement;
-use skep_views::storage::{ClaimReference, CsiSource};
-use skep_views::{FromTree, Text, views};
+use skep_views::{FromTree, Text, VolumeDetails};
 use std::collections::{HashMap, HashSet};
 use std::fmt;
 
 const DEFINITIONS: &[u8] = b"/registry/apiextensions.k8s.io/customresourcedefinitions/";
-
-views! {
-    /// A PersistentVolume.
-    struct StoredVolume {
-        name: String = "metadata" / "name",
-        spec: VolumeSpec = "spec",
-    }
-
-    struct VolumeSpec {
-        claim: Option<ClaimReference> = "claimRef",
-        terms: Box<[Term]> = "nodeAffinity" / "required" / "nodeSelectorTerms",
-        local: Option<String> = "local" / "path",
-        host_path: Option<String> = "hostPath" / "path",
-        csi: Option<CsiSource> = "csi",
-        nfs: Option<Nfs> = "nfs",
-    }
-
-    struct Term {
-        expressions: Box<[FieldRequirement]> = "matchExpressions",
-    }
-
-    struct Nfs {
-        server: Text = "server",
-        path: Text = "path",
-    }
-}
 
 /// Where the data of a PersistentVolume is.
 #[derive(Debug, Serialize)]
@@ -103,18 +75,19 @@ impl Findings {
 }
 
 fn volume(volume: &Value) -> Volume {
-    let StoredVolume { name, spec } = StoredVolume::from_tree(volume);
-    let expressions = spec.terms.iter().flat_map(|term| &term.expressions);
-    let named = expressions.filter(|one| one.key == HOSTNAME && one.operator == "In");
+    let volume = VolumeDetails::from_tree(volume);
+    let named = volume.node_requirements().filter(|one| one.key == HOSTNAME && one.operator == "In");
     let nodes: Vec<&str> = named.flat_map(|one| &one.values).map(Text::as_str).collect();
-    let place = match (spec.local.or(spec.host_path), spec.csi, spec.nfs) {
-        (Some(path), ..) if nodes.is_empty() => path,
-        (Some(path), ..) => format!("{}:{path}", nodes.join(",")),
-        (_, Some(csi), _) => format!("{} {}", csi.driver.unwrap_or_default(), csi.volume_handle),
+    let spec = &volume.spec;
+    let place = match (spec.local.as_ref().or(spec.host_path.as_ref()), &spec.csi, &spec.nfs) {
+        (Some(source), ..) if nodes.is_empty() => source.path.clone(),
+        (Some(source), ..) => format!("{}:{}", nodes.join(","), source.path),
+        (_, Some(csi), _) => format!("{} {}", csi.driver, csi.handle),
         (.., Some(nfs)) => format!("NFS {}:{}", nfs.server, nfs.path),
         _ => "other storage: see `kubectl describe pv`".to_owned(),
     };
-    Volume { name, claim: spec.claim.map(|claim| format!("{}/{}", claim.namespace, claim.name)), place }
+    let claim = spec.claim.as_ref().map(|claim| format!("{}/{}", claim.namespace, claim.name));
+    Volume { name: volume.metadata.name.to_string(), claim, place }
 }
 
 impl fmt::Display for Findings {

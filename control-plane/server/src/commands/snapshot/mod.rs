@@ -21,7 +21,7 @@ use skep_object::well_known::CONTROL_PLANE;
 use skep_registry::cache::prefix_of;
 use skep_settings::import::PROBLEMS_FOUND;
 use skep_settings::snapshot::ObjectCommand;
-use skep_views::{FromTree, ObjectMeta, Text, views};
+use skep_views::{FromTree, NodeDetails};
 use std::path::{Path, PathBuf};
 
 /// What the command does.
@@ -194,13 +194,6 @@ impl SnapshotCommand {
     }
 }
 
-views! {
-    struct Node {
-        metadata: ObjectMeta = "metadata",
-        pod_cidr: Option<Text> = "spec" / "podCIDR",
-    }
-}
-
 /// What `skep init --from` needs to know of a restored cluster: its settings, and its nodes.
 async fn cluster(data_dir: &Path, configuration: Option<PathBuf>) -> anyhow::Result<Value> {
     let files = Settings { data_dir: data_dir.to_owned(), configuration, reload: false };
@@ -215,8 +208,8 @@ async fn cluster(data_dir: &Path, configuration: Option<PathBuf>) -> anyhow::Res
     let stored = store.range(prefix.as_bytes(), &skep_store::prefix_end(prefix.as_bytes()), 0, None);
     store.shutdown().await;
     let nodes = stored?.kvs.into_iter().filter_map(|node| serde_json::from_slice::<Value>(&node.value).ok()).map(|node| {
-        let Node { metadata, pod_cidr } = Node::from_tree(&node);
-        json!({"name": metadata.name, "isServer": metadata.labels.get(CONTROL_PLANE).is_some(), "hasPodCidr": pod_cidr.is_some()})
+        let NodeDetails { metadata, spec, .. } = NodeDetails::from_tree(&node);
+        json!({"name": metadata.name, "isServer": metadata.labels.get(CONTROL_PLANE).is_some(), "hasPodCidr": !spec.pod_cidr.is_empty()})
     });
     Ok(json!({"settings": settings, "nodes": nodes.collect::<Value>()}))
 }

@@ -3,14 +3,13 @@
 #[cfg(test)]
 mod tests;
 
-use crate::node_details::NodeDetails;
 use crate::uplink::Segment;
 use skep_announce::{Interest, Link};
 use skep_dataplane::{ServiceSpec, ServiceView};
 use skep_object::Object;
 use skep_object::well_known::{EXCLUDE_FROM_LOAD_BALANCERS, SHUTTING_DOWN};
 use skep_pools::Pool;
-use skep_views::View as _;
+use skep_views::{NodeDetails, View as _};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -91,7 +90,8 @@ fn addresses_of(service: &ServiceSpec) -> impl Iterator<Item = IpAddr> {
 }
 
 fn interest_of_node(node: &Object, details: &NodeDetails) -> Interest {
-    let is_shutting_down = details.readiness().is_some_and(|ready| ready.message.contains(SHUTTING_DOWN));
+    let is_shutting_down =
+        details.ready_condition().is_some_and(|ready| ready.message.contains(SHUTTING_DOWN));
     if node.meta().labels.contains_key(EXCLUDE_FROM_LOAD_BALANCERS) {
         Interest::None
     } else if is_shutting_down {

@@ -4,13 +4,12 @@
 //! Sources: core/v1 `NodeSpec` and `NodeAddress`. Other nodes reach a node at its `InternalIP`, or else its `ExternalIP`;
 //! `spec.podCIDRs` has one pod CIDR per family, and `spec.podCIDR` is the first of them.
 
-use crate::addresses::{parse_subnet, subnet};
-use crate::node_details::NodeDetails;
+use crate::addresses::{parse_subnet, pod_cidrs, subnet};
 use jiff::Timestamp;
 use serde_json::Value;
 use skep_base::cidr::IpNet;
 use skep_dataplane::TunnelSenders;
-use skep_views::FromTree as _;
+use skep_views::{FromTree as _, NodeDetails};
 use skep_wireguard::{Key, key};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -74,7 +73,7 @@ impl NodeView {
     /// Reads a Node object.
     pub(crate) fn of(object: &Value) -> Self {
         let node = NodeDetails::from_tree(object);
-        let mut pods = node.pod_cidrs();
+        let mut pods = pod_cidrs(&node);
         if pods.is_empty() {
             pods.extend(parse_subnet(&node.spec.pod_cidr));
         }

@@ -188,18 +188,11 @@ fn letters(length: usize) -> Result<String> {
     Ok(text)
 }
 
-skep_views::views! {
-    struct SecretList {
-        items: Option<Box<[Secret]>> = "items",
-    }
-}
-
 fn list(api: &Api) -> Result<String> {
-    let answer: SecretList =
-        api.read(&format!("{SECRETS}?fieldSelector=type%3Dbootstrap.kubernetes.io%2Ftoken"))?;
-    let Some(items) = &answer.items else { bail!("the server's answer has no items") };
+    let answer = api.get(&format!("{SECRETS}?fieldSelector=type%3Dbootstrap.kubernetes.io%2Ftoken"))?;
+    ensure!(answer["items"].is_array(), "the server's answer has no items");
     let mut text = format!("{:25}{:24}DESCRIPTION\n", "TOKEN", "EXPIRES");
-    for secret in items {
+    for secret in &skep_views::items::<Secret>(&answer) {
         let field = |key: &str| field(secret, key).unwrap_or_default();
         let token = format!("{}.{}", field("token-id"), field("token-secret"));
         let expires =

@@ -13,9 +13,9 @@ fn path_on<'a>(volume: &'a VolumeDetails, node: &str) -> Option<&'a str> {
     let is_here = volume.node_requirements().any(|one| {
         one.key == HOSTNAME && one.operator == "In" && one.values.iter().any(|value| value == node)
     });
-    let spec = &volume.spec;
-    let path = if spec.host_path.kind == "Directory" { &spec.host_path.path } else { &spec.local_path };
-    path.non_empty().filter(|_| is_here && volume.is_bound())
+    let directory = volume.spec.host_path.as_ref().filter(|source| source.kind == "Directory");
+    let path = directory.map_or(volume.local_path(), |source| source.path.as_str());
+    Some(path).filter(|path| !path.is_empty() && is_here && volume.is_bound())
 }
 
 /// A problem for each such volume. `api` is that of an administrator.

@@ -7,20 +7,13 @@ use skep_object::Object;
 use skep_object::well_known::INGRESS_CLASS;
 use skep_routes::{DEFAULT_CLASS, Exposure, INNER, Implied, Key, Problem, has_word, is_of_controller, pod};
 use skep_views::ingress::{Ingress, IngressClass};
-use skep_views::{Present, Text, TextMap, View, views};
+use skep_views::{Text, TextMap, View};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Skep's own class. Ingresses that name none have it, unless another one is the default.
 pub(super) const OWN_CLASS: &str = pod::CLASS;
 /// The words in the names of classes for the internet.
 const OUTER: &str = "ext extern external internet pub public skep wan";
-
-views! {
-    /// The field of an IngressClass that the shared view lacks.
-    struct Parameters: View {
-        of_class: Option<Present> = "spec" / "parameters",
-    }
-}
 
 pub(super) fn named_class(ingress: &Ingress) -> Option<&str> {
     ingress.spec.class_name.as_deref().or(ingress.metadata.annotations.get(INGRESS_CLASS))
@@ -108,27 +101,33 @@ impl Classes {
         only: &[String],
         annotations: &[(String, String)],
     ) -> Self {
-        let mut existing = Vec::from_iter(
-            existing.into_iter().map(|one| (IngressClass::decode(one), Parameters::decode(one))),
-        );
+        let mut existing = Vec::from_iter(existing.into_iter().map(IngressClass::decode));
         // Of several default classes, the newest counts. One in a file is still to be created.
-        existing.sort_by_key(|(class, _)| {
+        existing.sort_by_key(|class| {
             (class.metadata.creation_timestamp.is_none(), class.metadata.creation_timestamp)
         });
         let default =
-            existing.iter().rfind(|(class, _)| class.metadata.annotations.get(DEFAULT_CLASS) == Some("true"));
-        let default = default.map_or(OWN_CLASS, |(class, _)| &class.metadata.name).to_owned();
+            existing.iter().rfind(|class| class.metadata.annotations.get(DEFAULT_CLASS) == Some("true"));
+        let default = default.map_or(OWN_CLASS, |class| &class.metadata.name).to_owned();
         let class = |name: String| {
-            let found = existing.iter().find(|(class, _)| class.metadata.name == *name);
-            let (IngressClass { metadata, controller }, parameters) = found.cloned().unwrap_or_default();
+            let found = existing.iter().find(|class| class.metadata.name == *name);
+            let IngressClass { metadata, spec } = found.cloned().unwrap_or_default();
             let is_checked = only.is_empty() || only.contains(&name);
             let mut all = BTreeMap::from_iter(metadata.annotations.iter());
             all.insert(DEFAULT_CLASS, if name == default { "true" } else { "false" });
             all.extend(annotations.iter().filter(|_| is_checked).map(|(key, value)| (&**key, &**value)));
-            let (annotations, has_parameters) = (all.into_iter().collect(), parameters.of_class.is_some());
+            let (annotations, has_parameters) =
+                (all.into_iter().collect(), spec.ingress_parameters.is_some());
             (
                 name.clone(),
-                Class { name, uid: metadata.uid, controller, annotations, has_parameters, is_checked },
+                Class {
+                    name,
+                    uid: metadata.uid,
+                    controller: spec.ingress_controller,
+                    annotations,
+                    has_parameters,
+                    is_checked,
+                },
             )
         };
         Classes {

@@ -7,37 +7,12 @@ use http::Method;
 use skep_client::{Client as _, Collection, HttpClient, ListOptions};
 use skep_object::{GroupVersion, Status};
 use skep_routes::{Key, Kind, Plan};
-use skep_views::{FromTree, Text, views};
+use skep_views::FromTree;
+use skep_views::discovery::{ApiGroups, ApiResource, ApiResources};
 use std::collections::BTreeSet;
 
 /// Objects on one page of a list.
 const PAGE: usize = 500;
-
-views! {
-    /// The answer at `/apis`.
-    struct Groups {
-        groups: Box<[Group]> = "groups",
-    }
-
-    struct Group {
-        versions: Box<[Version]> = "versions",
-    }
-
-    struct Version {
-        name: Text = "groupVersion",
-    }
-
-    /// The answer for one version of a group.
-    struct Resources {
-        resources: Box<[Resource]> = "resources",
-    }
-
-    struct Resource {
-        name: String = "name",
-        kind: String = "kind",
-        verbs: Box<[Text]> = "verbs",
-    }
-}
 
 /// Adds the objects of a collection.
 async fn take(
@@ -81,12 +56,11 @@ async fn try_take(
 /// The collections of other ingress controllers, each with its kind. RBAC refuses a list whether or not its kind is installed.
 async fn discover(client: &HttpClient) -> Result<Vec<(String, Collection)>, Status> {
     let (mut found, mut seen) = (Vec::new(), BTreeSet::new());
-    let groups = client.json(Method::GET, "/apis", "", None).await?;
-    let versions = Groups::from_tree(&groups).groups.into_iter().flat_map(|group| group.versions);
-    for version in versions.map(|one| one.name).filter(|one| former::has_api(one)) {
+    let groups = ApiGroups::from_tree(&client.json(Method::GET, "/apis", "", None).await?);
+    for version in Vec::from_iter(groups.versions().filter(|one| former::has_api(one))) {
         let resources = client.json(Method::GET, &format!("/apis/{version}"), "", None).await?;
-        for Resource { name, kind, verbs } in Resources::from_tree(&resources).resources {
-            let group_version = GroupVersion::parse(&version);
+        for ApiResource { name, kind, verbs, .. } in ApiResources::from_tree(&resources).resources {
+            let group_version = GroupVersion::parse(version);
             if verbs.iter().any(|verb| verb == "list")
                 && seen.insert(format!("{name}.{}", group_version.group))
             {

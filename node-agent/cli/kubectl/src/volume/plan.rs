@@ -49,7 +49,7 @@ pub(super) fn places(
         "volume {} has no claim, or is being deleted: only volumes of claims can move",
         volume.metadata.name
     );
-    let (from, path) = (place(volume, source)?, &*volume.spec.local_path);
+    let (from, path) = (place(volume, source)?, volume.local_path());
     ensure!(
         from.path == path,
         "the volume is at {path}, outside of the local-volumes-dir of node {}: set that to its former value for the move",
@@ -69,7 +69,7 @@ pub(super) fn places(
 fn claims(pod: &PodDetails) -> impl Iterator<Item = (String, bool)> {
     pod.spec.volumes.iter().filter_map(|volume| match &volume.claim_name {
         Some(claim) => Some((claim.to_string(), false)),
-        None => volume.ephemeral.map(|_| (format!("{}-{}", pod.metadata.name, volume.name), true)),
+        None => volume.ephemeral.as_ref().map(|_| (format!("{}-{}", pod.metadata.name, volume.name), true)),
     })
 }
 

@@ -5,7 +5,7 @@ mod health;
 #[cfg(test)]
 mod tests;
 
-use crate::core::device_claims::{ClaimsRecord, FORMAT, PreparedClaim, ResourceClaim, claims_of};
+use crate::core::device_claims::{ClaimsRecord, FORMAT, PreparedClaim, claims_of};
 use crate::core::device_health::HealthReports;
 use crate::core::dra_plugin::{
     Claim, ClaimedDevice, KIND, PrepareBetaRequest, PrepareRequest, UnprepareBetaRequest, UnprepareRequest,
@@ -23,7 +23,8 @@ use skep_pods_lifecycle::pod::sandbox::{PodId, id};
 use skep_pods_plugins::PluginHandler;
 use skep_pods_plugins::grpc::call;
 use skep_pods_plugins::messages::Plugin;
-use skep_views::{Text, View, views};
+use skep_views::View;
+use skep_views::devices::{ResourceClaim, ResourceSlice};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -32,12 +33,6 @@ use std::time::Duration;
 use tokio::net::UnixStream;
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
-
-views! {
-    struct ResourceSlice: View {
-        driver: Text = "spec" / "driver",
-    }
-}
 
 /// Name of the checkpoint in the agent's data directory.
 const FILE: &str = "device-claims.json";
@@ -226,7 +221,7 @@ impl DeviceClaims {
         let (client, slices) = (self.0.api.client(), Collection::of(GROUP, "v1", "resourceslices"));
         let own = ListOptions::fields(format!("spec.nodeName={}", self.0.api.node()));
         for slice in client.list(&slices, &own).await?.items {
-            let driver = ResourceSlice::decode(&slice).driver;
+            let driver = ResourceSlice::decode(&slice).spec.driver;
             let driver = driver.as_str();
             if only.is_some_and(|only| only != driver) || self.is_running(driver).await {
                 continue;

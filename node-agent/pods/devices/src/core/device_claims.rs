@@ -6,28 +6,9 @@ use k8s_openapi::api::core::v1::{Container, Pod, PodExtendedResourceClaimStatus,
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use skep_object::device_claims::{PodClaim, pod_claims};
-use skep_views::{ObjectMeta, Reference, views};
+use skep_views::devices::ResourceClaim;
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
-
-views! {
-    /// A ResourceClaim.
-    pub struct ResourceClaim: View {
-        metadata: ObjectMeta = "metadata",
-        status: ClaimStatus = "status",
-    }
-
-    /// What a ResourceClaim has got, and for whom.
-    pub struct ClaimStatus {
-        devices: Option<Box<[AllocatedDevice]>> = "allocation" / "devices" / "results",
-        users: Box<[Reference]> = "reservedFor",
-    }
-
-    /// A device of a ResourceClaim.
-    pub struct AllocatedDevice {
-        driver: String = "driver",
-    }
-}
 
 /// Current format version of [`ClaimsRecord`].
 pub const FORMAT: u32 = 1;
@@ -118,13 +99,13 @@ impl PreparedClaim {
                 "the pod is not allowed to use ResourceClaim {name}: it is not reserved for the pod"
             ));
         }
-        let Some(devices) = &claim.status.devices else {
+        let Some(devices) = claim.status.allocation.as_ref().and_then(|all| all.results.as_ref()) else {
             return Err(format!("ResourceClaim {name} has no devices"));
         };
         Ok(PreparedClaim {
             namespace: claim.metadata.namespace.to_string(),
             name: name.to_owned(),
-            drivers: devices.iter().map(|device| (device.driver.clone(), Vec::new())).collect(),
+            drivers: devices.iter().map(|device| (device.driver.to_string(), Vec::new())).collect(),
             ..Self::default()
         })
     }

@@ -8,10 +8,10 @@ use super::sysctl::{self, SysctlPattern};
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
 use skep_object::pod::refs;
-use skep_object::scheduling::{RequiredNodeAffinity, host_ports, pod_requests};
+use skep_object::scheduling::{RequiredNodeAffinity, host_ports, pod_requests, quantities};
 use skep_object::taint::{Taint, Toleration, find_untolerated};
 use skep_object::well_known::CACHE_TTL;
-use skep_views::{FromTree, ObjectMeta, views};
+use skep_views::{FromTree, NodeDetails};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Weak};
 
@@ -34,29 +34,16 @@ pub struct NodeView {
     pub cache_ttl: u32,
 }
 
-views! {
-    struct NodeFields {
-        metadata: ObjectMeta = "metadata",
-        taints: Box<[Taint]> = "spec" / "taints",
-        status: NodeStatus = "status",
-    }
-
-    struct NodeStatus {
-        allocatable: Amounts = "allocatable",
-        has_strict_groups: bool = "features" / "supplementalGroupsPolicy",
-    }
-}
-
 impl NodeView {
     /// Reads a Node object.
     pub fn read(node: &Value) -> Self {
-        let NodeFields { metadata, taints, status } = NodeFields::from_tree(node);
+        let NodeDetails { metadata, spec, status } = NodeDetails::from_tree(node);
         let cache_ttl = metadata.annotations.get(CACHE_TTL);
         Self {
             name: metadata.name.to_string(),
             labels: metadata.labels.iter().map(|(key, value)| (key.into(), value.into())).collect(),
-            taints: taints.into(),
-            allocatable: status.allocatable,
+            taints: spec.taints.into(),
+            allocatable: quantities(Some(&status.allocatable)),
             has_strict_groups: status.has_strict_groups,
             cache_ttl: cache_ttl.and_then(|seconds| seconds.parse().ok()).unwrap_or(0),
         }

@@ -1,6 +1,5 @@
-//! What the agent reads back from its Node object and its lease.
+//! What the agent reads back from its Node object.
 
-use jiff::Timestamp;
 use serde_json::Value;
 use skep_views::{Condition, Present, views};
 
@@ -13,16 +12,5 @@ views! {
         conditions: Box<[Condition]> = "conditions",
         images: Box<[Value]> = "images",
         runtime_version: Option<String> = "nodeInfo" / "containerRuntimeVersion",
-    }
-
-    /// A Lease.
-    pub struct Lease {
-        managers: Box<[FieldManager]> = "metadata" / "managedFields",
-    }
-
-    /// Somebody who has written to a Lease.
-    pub struct FieldManager {
-        time: Option<Timestamp> = "time",
-        renewal: Option<Present> = "fieldsV1" / "f:spec" / "f:renewTime",
     }
 }

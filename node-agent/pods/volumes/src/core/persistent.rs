@@ -2,7 +2,7 @@
 //! mounted. Source: kubelet `desired_state_of_world_populator.go`, `CheckNodeAffinity`.
 
 use super::csi::{CsiRecord, CsiSource, layout};
-use super::views::{Claim, VolumeDetails, VolumeSpec};
+use super::views::Claim;
 use k8s_openapi::api::core::v1::{NFSVolumeSource, Pod, PodSpec, Volume};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -11,7 +11,8 @@ use skep_object::volume::matching::{NodeRef, is_accessible, node_affinity};
 use skep_object::well_known::{PROVISIONED_BY, PVC_PROTECTION};
 use skep_pods_lifecycle::pod::admit::NodeView;
 use skep_pods_lifecycle::pod::sandbox::{PodId, id};
-use skep_views::{FromTree, VolumePhase};
+use skep_views::volume_details::Spec;
+use skep_views::{FromTree, VolumeDetails, VolumePhase};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
@@ -163,7 +164,7 @@ const LOCAL: &str = "kubernetes.io~local-volume";
 impl PersistentVolume {
     /// Reads a PersistentVolume. Fails if it is not bound to the claim, cannot be used on the node, or has an unsupported type.
     pub fn read(tree: &Value, claim: &Claim, node: &NodeView) -> Result<Self, String> {
-        let VolumeDetails { metadata, spec } = VolumeDetails::from_tree(tree);
+        let VolumeDetails { metadata, spec, .. } = VolumeDetails::from_tree(tree);
         let name = metadata.name.as_str();
         let Some(reference) = &spec.claim else {
             return Err(format!("PV {name} has no claimRef: it is not yet bound to the claim"));
@@ -209,7 +210,7 @@ impl PersistentVolume {
     }
 }
 
-fn source(spec: &VolumeSpec) -> Option<Source> {
+fn source(spec: &Spec) -> Option<Source> {
     if let Some(local) = &spec.local {
         let fs_type = local.fs_type.clone().filter(|name| !name.is_empty());
         Some(Source::Local { path: PathBuf::from(&local.path), fs_type })

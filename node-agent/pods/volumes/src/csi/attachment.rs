@@ -4,13 +4,13 @@ use crate::Volumes;
 use crate::core::csi::attachment::{exceeds_limit, is_listed, metadata, ready};
 use crate::core::csi::request::Texts;
 use crate::core::csi::{CsiRecord, layout};
-use crate::core::views::{Attachment, NodeVolumes};
+use crate::core::views::Attachment;
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::json;
 use skep_client::{ClientExt, Collection, Informer, Patch, WriteOptions};
 use skep_pods_lifecycle::pod::admit::Rejection;
 use skep_pods_lifecycle::pod::sandbox::{PodId, id};
-use skep_views::{FromTree, View};
+use skep_views::{FromTree, NodeDetails, View};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Mutex;
@@ -36,7 +36,7 @@ impl Volumes {
         loop {
             sleep(CHECK).await;
             let Some(node) = nodes.get("", self.api.node()) else { continue };
-            if *NodeVolumes::decode(&node).status.in_use != *self.claims.attached() {
+            if *NodeDetails::decode(&node).status.volumes_in_use != *self.claims.attached() {
                 // The Node object may have been created anew.
                 *self.in_use.lock().await = None;
                 self.try_report_in_use().await;
@@ -79,7 +79,8 @@ impl Volumes {
         loop {
             let found = self.attachment(record).await;
             // Its CSIDriver may be newer than the pod.
-            let is_obsolete = self.driver_policy(&record.driver).await.is_ok_and(|policy| !policy.attaches);
+            let is_obsolete =
+                self.driver_policy(&record.driver).await.is_ok_and(|policy| !policy.spec.attaches());
             let why = match ready(found, is_obsolete) {
                 Ok(metadata) => return Ok(metadata),
                 Err(why) => why,
@@ -122,7 +123,7 @@ impl Volumes {
 
     async fn attachment(&self, record: &CsiRecord) -> Result<Texts, String> {
         let node = self.api.get_node().await.map_err(|status| status.message.clone())?;
-        if !is_listed(&NodeVolumes::from_tree(&node.unwrap_or_default()), &record.unique_name()) {
+        if !is_listed(&NodeDetails::from_tree(&node.unwrap_or_default()), &record.unique_name()) {
             return Err("volume not attached according to node status".into());
         }
         metadata(&self.find_attachment(record).await?.ok_or("the VolumeAttachment does not exist")?)
@@ -141,7 +142,7 @@ impl Volumes {
         for (volume, claimed) in self.claims.of_pod(id(pod).uid) {
             let Some(record) = claimed.csi.filter(|csi| csi.is_attached && !csi.is_mounted) else { continue };
             let policy = self.driver_policy(&record.driver).await.ok();
-            if policy.is_none_or(|policy| policy.limit_period.is_none()) {
+            if policy.is_none_or(|policy| policy.spec.limit_seconds.is_none()) {
                 continue;
             }
             let attachment = self.find_attachment(&record).await.ok().flatten();

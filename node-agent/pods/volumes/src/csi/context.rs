@@ -4,11 +4,11 @@ use super::PodVolume;
 use crate::Volumes;
 use crate::core::csi::request::{TOKENS, Texts, pod_attributes, tokens_text};
 use crate::core::csi::{DriverPolicy, SecretName};
-use crate::core::views::DriverDetails;
 use k8s_openapi::api::core::v1::Pod;
 use skep_client::{ClientExt, Collection};
 use skep_pods_api_client::ObjectKind;
-use skep_views::View;
+use skep_views::accounts::WantedToken;
+use skep_views::{CsiDriver, View};
 
 /// Lifetime in seconds of a token for which the driver names none.
 const TOKEN_SECONDS: i64 = 3600;
@@ -20,7 +20,7 @@ impl Volumes {
         let found = self.api.client().find(&target).await;
         let found =
             found.map_err(|status| format!("cannot read the CSIDriver {driver}: {}", status.message))?;
-        Ok(DriverPolicy::read(found.as_deref().map(DriverDetails::decode)))
+        Ok(DriverPolicy::read(found.as_deref().map(CsiDriver::decode)))
     }
 
     /// The content of a Secret, if the volume names one.
@@ -46,17 +46,17 @@ impl Volumes {
     ) -> Result<(Texts, Texts), String> {
         let mut secrets = self.csi_secrets(volume.source.publish_secret.as_ref()).await?;
         let mut attributes = Texts::new();
-        if policy.wants_pod {
+        if policy.spec.wants_pod {
             attributes = pod_attributes(pod, volume.source.is_inline);
         }
         let mut tokens = Vec::new();
-        for (audience, seconds) in &policy.tokens {
+        for WantedToken { audience, seconds } in &policy.spec.tokens {
             let seconds = seconds.unwrap_or(TOKEN_SECONDS);
             let issued = self.token(pod, &volume.name, Some(audience.as_str()), seconds).await?;
             tokens.push((audience.clone(), issued.token, issued.expires));
         }
         if !tokens.is_empty() {
-            let texts = if policy.has_secret_tokens { &mut secrets } else { &mut attributes };
+            let texts = if policy.spec.has_secret_tokens { &mut secrets } else { &mut attributes };
             texts.insert(TOKENS.to_owned(), tokens_text(&tokens));
         }
         Ok((attributes, secrets))

@@ -124,7 +124,7 @@ impl Volumes {
         let record = CsiRecord {
             driver: source.driver.clone(),
             handle: source.handle.clone(),
-            is_attached: policy.attaches && !source.is_inline,
+            is_attached: policy.spec.attaches() && !source.is_inline,
             staging: Some(staging).filter(|_| driver.capabilities.stages && !source.is_inline),
             is_mounted: before.is_some_and(|before| before.is_mounted),
         };

@@ -83,8 +83,8 @@ impl Volumes {
         let can_grow = claimed.can_grow();
         let Some(mut record) = claimed.csi else { return Ok(()) };
         let policy = self.driver_policy(&record.driver).await?;
-        let republishes = policy.republishes;
-        if record.is_attached && !policy.attaches {
+        let republishes = policy.spec.republishes;
+        if record.is_attached && !policy.spec.attaches() {
             self.allow_detaching(id(pod).uid, &v.name).await?;
             record.is_attached = false;
         }

@@ -4,9 +4,8 @@
 use super::{Driver, DriverRegistration};
 use crate::core::csi::DriverPolicy;
 use crate::core::csi::messages::{NodeGetInfoRequest, NodeGetInfoResponse};
-use crate::core::views::DriverDetails;
 use skep_client::{Collection, Informer};
-use skep_views::View;
+use skep_views::{CsiDriver, View};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -33,7 +32,7 @@ impl DriverRegistration {
                 Informer::all(self.api.client().clone(), all)
             });
             for driver in &drivers {
-                let policy = policies.get("", &driver.plugin.name).as_deref().map(DriverDetails::decode);
+                let policy = policies.get("", &driver.plugin.name).as_deref().map(CsiDriver::decode);
                 let age = driver.asked.map(|asked| asked.elapsed());
                 if DriverPolicy::read(policy).is_limit_due(age)
                     && let Err(error) = self.update_limit(driver).await

@@ -3,7 +3,6 @@
 use super::{Driver, Drivers, LIMIT};
 use crate::core::csi::messages::{NodeGetCapabilitiesRequest, NodeGetInfoRequest, NodeGetInfoResponse};
 use crate::core::csi::{Capabilities, PLUGIN, node_info};
-use crate::core::views::CsiNode;
 use serde_json::json;
 use skep_client::{ClientExt, Collection, Informer, Patch, WriteOptions};
 use skep_macros::dyn_async;
@@ -12,6 +11,7 @@ use skep_pods_api_client::Api;
 use skep_pods_plugins::PluginHandler;
 use skep_pods_plugins::grpc::{CallError, call};
 use skep_pods_plugins::messages::Plugin;
+use skep_views::storage::CsiNode;
 use skep_views::{FromTree, Header, View};
 use std::sync::Arc;
 use std::time::{Duration, Instant};

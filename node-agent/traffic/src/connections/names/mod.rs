@@ -1,9 +1,8 @@
 //! Who has an address: pods, nodes and Services, as far as this node knows them. Its own pods are known exactly; those of other nodes only
 //! by EndpointSlices, which have their names. Pure: no clock or I/O.
 
-use serde::Deserialize;
 use skep_agent_common::pod_view::PodView;
-use skep_agent_common::subnets::{parse_subnet, subnet, tunnel_address};
+use skep_agent_common::subnets::{pod_cidrs, subnet, tunnel_address};
 use skep_client::Change;
 use skep_client::PodCidrs;
 use skep_dataplane::k8s;
@@ -11,7 +10,7 @@ use skep_object::well_known::SERVICE_NAME;
 use skep_object::{Meta, Object};
 use skep_reports::{Peer, ServiceName, Workload, workload_by_pod_name};
 use skep_views::endpoints::Endpoint;
-use skep_views::{EndpointSlice, Service};
+use skep_views::{EndpointSlice, NodeDetails, Service, View as _};
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
@@ -92,32 +91,6 @@ pub(super) struct Names {
     api_servers: BTreeMap<Box<str>, Vec<SocketAddr>>,
 }
 
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct NodeFields {
-    spec: NodeSpec,
-    status: NodeStatus,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct NodeSpec {
-    #[serde(rename = "podCIDRs")]
-    pod_cidrs: Option<Vec<String>>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct NodeStatus {
-    addresses: Option<Vec<NodeAddress>>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct NodeAddress {
-    address: String,
-}
-
 impl OwnPod {
     /// `None` for a pod without addresses of its own.
     fn read(object: &Object) -> Option<Self> {
@@ -145,13 +118,9 @@ pub(crate) fn workload(pod: &Meta) -> &str {
 
 /// The addresses of a Node, and those of its end of the tunnel in these ranges of pods.
 fn node_addresses(node: &Object, ranges: &PodCidrs) -> Vec<IpAddr> {
-    let fields: NodeFields = node.read().unwrap_or_default();
-    let listed = fields.status.addresses.into_iter().flatten();
-    // Some are host names.
-    let own = listed.filter_map(|one| one.address.parse().ok());
-    let pods = fields.spec.pod_cidrs.into_iter().flatten().filter_map(|range| parse_subnet(&range));
-    let pods = pods.filter(|pods| ranges.any(|range| range.contains(pods)));
-    own.chain(pods.map(|pods| tunnel_address(&pods))).collect()
+    let node = NodeDetails::decode(node);
+    let pods = pod_cidrs(&node).into_iter().filter(|pods| ranges.any(|range| range.contains(pods)));
+    node.ips().chain(pods.map(|pods| tunnel_address(&pods))).collect()
 }
 
 /// `None` for an invalid slice.

@@ -1,5 +1,6 @@
 use super::*;
 use serde_json::{Value, json};
+use skep_agent_common::subnets::parse_subnet;
 
 fn object(value: Value) -> Arc<Object> {
     Arc::new(Object::from_value(value, 1, &[]).unwrap())

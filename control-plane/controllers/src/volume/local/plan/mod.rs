@@ -6,13 +6,12 @@
 mod existing;
 
 use super::model::{Claim, Node, Volume, is_purged, lack_of_space, path_in};
-use super::terms::LocalVolume;
 use existing::{first_to_make_room, upkeep};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 use skep_object::local_moves::is_under_way;
 use skep_object::local_volumes::{Request, Requests, is_volume_name};
-use skep_views::FromTree;
+use skep_views::{FromTree, VolumeDetails};
 use std::collections::BTreeMap;
 
 /// Seconds until a problem is reported again, and a node tries again to delete a volume.
@@ -100,7 +99,7 @@ fn needs<'a>(
     };
     let mut needs: BTreeMap<String, Need<'a>> = volumes
         .iter()
-        .map(|volume| (LocalVolume::from_tree(&volume.tree).name.to_string(), need(volume)))
+        .map(|volume| (VolumeDetails::from_tree(&volume.tree).metadata.name.to_string(), need(volume)))
         .collect();
     for claim in claims {
         needs.entry(claim.volume_name()).or_insert(Need::Create(claim));
@@ -171,8 +170,10 @@ pub(super) fn without_node(node: &str, claims: &[Claim], volumes: &[Volume], now
 
 /// Whether the data of a volume lies outside of its node's present directory.
 fn is_outside(node: &Node, volume: &Value) -> bool {
-    let LocalVolume { name, spec, .. } = LocalVolume::from_tree(volume);
-    node.directory.as_ref().is_some_and(|directory| spec.path != *path_in(directory, &name))
+    let volume = VolumeDetails::from_tree(volume);
+    node.directory
+        .as_ref()
+        .is_some_and(|directory| *volume.local_path() != *path_in(directory, &volume.metadata.name))
 }
 
 fn reschedule(claim: &Claim, why: String) -> [Action; 2] {
@@ -263,7 +264,7 @@ impl Planner<'_> {
     }
 
     fn remove(&mut self, name: &str, volume: &Value) {
-        let path = LocalVolume::from_tree(volume).spec.path;
+        let path = VolumeDetails::from_tree(volume).local_path().to_owned();
         if is_outside(self.node, volume) {
             // The node would look for it in its present directory, and not find it.
             self.withdraw(name);

@@ -1,51 +1,21 @@
 //! Pure: what changes for containers. They stay out of the swap space, and do not start without their devices and labels.
 
 use super::{Change, Cluster, name_of};
-use skep_views::{Present, Text, TextMap, views};
+use skep_views::pod_details::Container;
+use skep_views::{NodeDetails, PodDetails};
 use std::collections::HashSet;
-
-views! {
-    struct Node {
-        info: NodeInfo = "status" / "nodeInfo",
-    }
-
-    struct NodeInfo {
-        swap: Option<Present> = "swap",
-        runtime: Text = "containerRuntimeVersion",
-    }
-
-    struct Pod {
-        spec: PodSpec = "spec",
-    }
-
-    struct PodSpec {
-        node_name: String = "nodeName",
-        init_containers: Box<[Container]> = "initContainers",
-        containers: Box<[Container]> = "containers",
-        selinux: Option<Present> = "securityContext" / "seLinuxOptions",
-    }
-
-    struct Container {
-        resources: Resources = "resources",
-        selinux: Option<Present> = "securityContext" / "seLinuxOptions",
-    }
-
-    struct Resources {
-        claims: Box<[Present]> = "claims",
-        limits: TextMap = "limits",
-    }
-}
 
 pub(super) fn changes(cluster: &Cluster<'_>) -> Vec<Change> {
     let (mut swapping, mut without_cdi) = (Vec::new(), HashSet::new());
-    for (meta, Node { info }) in cluster.views("core/nodes") {
-        swapping.extend(info.swap.map(|_| name_of(&meta)));
-        without_cdi.extend(info.runtime.starts_with("containerd://1.6.").then(|| name_of(&meta)));
+    for (meta, NodeDetails { status, .. }) in cluster.views("core/nodes") {
+        swapping.extend(status.info.swap.map(|_| name_of(&meta)));
+        without_cdi
+            .extend(status.info.runtime_version.starts_with("containerd://1.6.").then(|| name_of(&meta)));
     }
     let (mut with_devices, mut labelled) = (Vec::new(), Vec::new());
-    for (meta, Pod { spec }) in cluster.views("core/pods") {
+    for (meta, PodDetails { spec, .. }) in cluster.views("core/pods") {
         let containers = || spec.init_containers.iter().chain(&spec.containers);
-        if without_cdi.contains(&spec.node_name) && containers().any(has_devices) {
+        if without_cdi.contains(spec.node_name.as_str()) && containers().any(has_devices) {
             with_devices.push(name_of(&meta));
         }
         if spec.selinux.is_some() || containers().any(|container| container.selinux.is_some()) {

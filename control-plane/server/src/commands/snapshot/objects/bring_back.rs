@@ -1,7 +1,7 @@
 //! Creates objects of a snapshot in the running cluster, through its API. The work can be repeated after a failure or an interruption.
 
 use super::item::{Item, NAMESPACES, VOLUMES, collection_path, version_path};
-use super::plan::{self, AWAITS_OWNERS, Claim, Plan, Step, Volume};
+use super::plan::{self, AWAITS_OWNERS, Plan, Step};
 use crate::commands::progress::Progress;
 use anyhow::{Result, anyhow, bail};
 use http::Method;
@@ -11,7 +11,8 @@ use skep_client::net::quote;
 use skep_object::json::{annotation, is_deleting, list};
 use skep_object::{Status, local_volumes};
 use skep_settings::snapshot::BringBack;
-use skep_views::{FromTree, Header, Reference, Text, VolumePhase, views};
+use skep_views::discovery::{ApiResource, ApiResources};
+use skep_views::{FromTree, Header, PersistentVolumeClaim, Reference, Text, VolumeDetails, VolumePhase};
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
@@ -20,23 +21,6 @@ const PAUSE: Duration = Duration::from_millis(100);
 const PATIENCE: Duration = Duration::from_secs(120);
 /// Attempts at an object that others change at the same time.
 const ATTEMPTS: usize = 5;
-
-views! {
-    struct Volumes {
-        items: Box<[Volume]> = "items",
-    }
-
-    /// The resources of a version of the API.
-    struct Resources {
-        resources: Box<[Resource]> = "resources",
-    }
-
-    struct Resource {
-        name: Text = "name",
-        kind: Text = "kind",
-        namespaced: bool = "namespaced",
-    }
-}
 
 /// What has become of an object.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -116,8 +100,8 @@ impl<'a> Work<'a> {
         }
         for (claim, _) in done.iter().filter(|(item, _)| plan::had_volume(item)) {
             let is_waiting = |claim: &Value| {
-                let Claim { volume_name, phase } = Claim::from_tree(claim);
-                volume_name.is_some() && phase != VolumePhase::Bound
+                let PersistentVolumeClaim { spec, status, .. } = PersistentVolumeClaim::from_tree(claim);
+                !spec.volume_name.is_empty() && status.phase != VolumePhase::Bound
             };
             if work.wait_while(claim, "its volume", start, is_waiting).await? {
                 work.problems
@@ -273,7 +257,7 @@ impl<'a> Work<'a> {
         }
         let volume = plan::volume_name(item);
         if has_volume
-            && Claim::from_tree(live).volume_name.as_ref() != Some(&volume)
+            && PersistentVolumeClaim::from_tree(live).spec.volume_name.non_empty() != Some(volume.as_str())
             && !self.flags.empty_volumes
         {
             bail!(
@@ -313,7 +297,7 @@ impl<'a> Work<'a> {
                 self.write(Method::POST, &item.collection(), &body).await?;
                 self.notes.push(format!("{item} has its former volume {name}."));
                 let all = self.get("/api/v1/persistentvolumes").await?.unwrap_or_default();
-                self.notes.extend(plan::later_volumes(item, &Volumes::from_tree(&all).items).map(|(other, end)| {
+                self.notes.extend(plan::later_volumes(item, &skep_views::items::<VolumeDetails>(&all)).map(|(other, end)| {
                     format!("A later claim of that name has left NEWER data in the volume {other}, which is kept until {end}.")
                 }));
                 if let Some(node) = volume.as_ref().and_then(|volume| annotation(volume, local_volumes::NODE))
@@ -337,8 +321,8 @@ impl<'a> Work<'a> {
     /// The UID of the object that has the name of an owner now.
     async fn owner(&self, item: &Item, former: &Reference) -> Result<Option<Text>> {
         let resources = self.get(&version_path(&former.api_version)).await?.unwrap_or_default();
-        let Resources { resources } = Resources::from_tree(&resources);
-        let is_its = |resource: &&Resource| resource.kind == former.kind && !resource.name.contains('/');
+        let ApiResources { resources } = ApiResources::from_tree(&resources);
+        let is_its = |resource: &&ApiResource| former.kind == *resource.kind && !resource.name.contains('/');
         let Some(resource) = resources.iter().find(is_its) else { return Ok(None) };
         let namespace = if resource.namespaced { item.namespace() } else { "" };
         let collection = collection_path(&former.api_version, namespace, &resource.name);

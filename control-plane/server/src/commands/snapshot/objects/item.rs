@@ -8,7 +8,8 @@ use skep_object::GroupVersion;
 use skep_object::json::is_deleting;
 use skep_registry::cache::REGISTRY;
 use skep_store::KeyValue;
-use skep_views::{FromTree, Header, Reference, Text, views};
+use skep_views::extensions::{Definition, DefinitionSpec, Names};
+use skep_views::{FromTree, Header, Reference, Text};
 use std::fmt;
 
 /// A kind as the store names it: its group, `core` for none, and its plural.
@@ -18,25 +19,6 @@ pub(super) const NAMESPACES: Kind<'_> = ("core", "namespaces");
 pub(super) const CLAIMS: Kind<'_> = ("core", "persistentvolumeclaims");
 pub(super) const VOLUMES: Kind<'_> = ("core", "persistentvolumes");
 pub(super) const DEFINITIONS: Kind<'_> = ("apiextensions.k8s.io", "customresourcedefinitions");
-
-views! {
-    /// A CustomResourceDefinition.
-    struct Definition {
-        spec: DefinitionSpec = "spec",
-    }
-
-    struct DefinitionSpec {
-        group: Text = "group",
-        names: Names = "names",
-    }
-
-    struct Names {
-        plural: Text = "plural",
-        singular: Text = "singular",
-        kind: Text = "kind",
-        short: Box<[Text]> = "shortNames",
-    }
-}
 
 #[derive(Clone, Debug)]
 pub(super) struct Item {

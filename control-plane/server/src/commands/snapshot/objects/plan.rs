@@ -14,7 +14,8 @@ use skep_object::well_known::{
 use skep_object::{local_volumes, token_secret};
 use skep_views::pod::PodSpec;
 use skep_views::{
-    FromTree, Header, Job, ObjectMeta, Pod, Present, Secret, Service, Text, VolumePhase, views,
+    FieldManagers, FromTree, Header, Job, PersistentVolumeClaim, Pod, Secret, Service, Text, VolumeDetails,
+    VolumePhase, views,
 };
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
@@ -25,29 +26,6 @@ pub(super) const AWAITS_OWNERS: &str = "skep.dev/awaits-owners";
 const MOST_OWNERS: usize = 10;
 
 views! {
-    /// A PersistentVolumeClaim.
-    pub(super) struct Claim {
-        volume_name: Option<Text> = "spec" / "volumeName",
-        phase: VolumePhase = "status" / "phase",
-    }
-
-    /// A PersistentVolume.
-    pub(super) struct Volume {
-        metadata: ObjectMeta = "metadata",
-        spec: VolumeSpec = "spec",
-    }
-
-    pub(super) struct VolumeSpec {
-        holder: Holder = "claimRef",
-        reclaim_policy: Text = "persistentVolumeReclaimPolicy",
-    }
-
-    pub(super) struct Holder {
-        namespace: Text = "namespace",
-        name: Text = "name",
-        uid: Option<Text> = "uid",
-    }
-
     struct StatefulSet {
         claim_templates: Box<[Header]> = "spec" / "volumeClaimTemplates",
     }
@@ -55,15 +33,6 @@ views! {
     /// A Job.
     struct Selecting {
         is_manual: bool = "spec" / "manualSelector",
-    }
-
-    /// A pod.
-    struct Managed {
-        managers: Box<[Manager]> = "metadata" / "managedFields",
-    }
-
-    struct Manager {
-        node_name: Option<Present> = "fieldsV1" / "f:spec" / "f:nodeName",
     }
 }
 
@@ -145,12 +114,13 @@ pub(super) fn is_history(item: &Item) -> bool {
 
 /// Whether an object is a claim that was bound. One that only names a volume has no right to it.
 pub(super) fn had_volume(item: &Item) -> bool {
-    item.kind() == CLAIMS && matches!(item.view::<Claim>().phase, VolumePhase::Bound | VolumePhase::Lost)
+    item.kind() == CLAIMS
+        && matches!(item.view::<PersistentVolumeClaim>().status.phase, VolumePhase::Bound | VolumePhase::Lost)
 }
 
 /// The name of a claim's volume; empty if it has none.
 pub(super) fn volume_name(claim: &Item) -> Text {
-    claim.view::<Claim>().volume_name.unwrap_or_default()
+    claim.view::<PersistentVolumeClaim>().spec.volume_name
 }
 
 fn is_token(item: &Item) -> bool {
@@ -264,7 +234,7 @@ pub(super) fn body(item: &Item) -> (Value, Option<String>) {
         ("core", "pods") => {
             remove(&mut object, "/spec", &["ephemeralContainers"]);
             // A node that the scheduler has chosen belongs to no manager.
-            if item.view::<Managed>().managers.iter().all(|one| one.node_name.is_none()) {
+            if item.view::<FieldManagers>().of_field(&["f:spec", "f:nodeName"]).next().is_none() {
                 remove(&mut object, "/spec", &["nodeName"]);
             }
         }
@@ -324,7 +294,7 @@ pub(super) fn reservation(
     former: Option<&Item>,
 ) -> Result<Value, String> {
     let name = volume_name(claim);
-    let Some(volume) = volume.filter(|volume| !is_deleting(volume)).map(Volume::from_tree) else {
+    let Some(volume) = volume.filter(|volume| !is_deleting(volume)).map(VolumeDetails::from_tree) else {
         return Err(match former.filter(|former| keeps_data(&former.view())) {
             Some(_) => format!(
                 "its volume was deleted, but the storage may still have the data: bring back pv/{name} first"
@@ -332,12 +302,12 @@ pub(super) fn reservation(
             None => format!("its data is gone, since the volume {name} was deleted"),
         });
     };
-    let Holder { namespace, name: holder, uid } = &volume.spec.holder;
-    if !holder.is_empty() && (&**namespace, &**holder) != (claim.namespace(), claim.name()) {
+    let (namespace, holder) = volume.claim();
+    if !holder.is_empty() && (namespace, holder) != (claim.namespace(), claim.name()) {
         return Err(format!("its volume {name} was given to the claim {namespace}/{holder}"));
     }
     let is_local = volume.metadata.annotations.get(PROVISIONED_BY) == Some(local_volumes::PROVISIONER);
-    if !is_local && !keeps_data(&volume) && uid.is_some() {
+    if !is_local && !keeps_data(&volume) && volume.has_claim_uid() {
         return Err(format!("the provisioner is deleting its volume {name}"));
     }
     let reference = json!({
@@ -352,15 +322,15 @@ pub(super) fn reservation(
 /// The kept volumes of later claims with the name of `claim`, and until when they are kept.
 pub(super) fn later_volumes<'a>(
     claim: &'a Item,
-    volumes: &'a [Volume],
+    volumes: &'a [VolumeDetails],
 ) -> impl Iterator<Item = (&'a str, &'a str)> {
     let own = volume_name(claim);
-    let is_later = move |Volume { metadata, spec }: &&Volume| {
-        (&*spec.holder.namespace, &*spec.holder.name) == (claim.namespace(), claim.name())
-            && metadata.name != own
-            && metadata.creation_timestamp >= claim.header.metadata.creation_timestamp
+    let is_later = move |volume: &&VolumeDetails| {
+        volume.claim() == (claim.namespace(), claim.name())
+            && volume.metadata.name != own
+            && volume.metadata.creation_timestamp >= claim.header.metadata.creation_timestamp
     };
-    let kept = |Volume { metadata, .. }: &'a Volume| {
+    let kept = |VolumeDetails { metadata, .. }: &'a VolumeDetails| {
         Some((&*metadata.name, metadata.annotations.get(local_volumes::KEPT_UNTIL)?))
     };
     volumes.iter().filter(is_later).filter_map(kept)
@@ -380,7 +350,7 @@ pub(super) fn has_same_content(former: &Item, live: &Value) -> bool {
 }
 
 /// Whether the data of a volume outlasts its claim.
-pub(super) fn keeps_data(volume: &Volume) -> bool {
+pub(super) fn keeps_data(volume: &VolumeDetails) -> bool {
     volume.spec.reclaim_policy == "Retain"
 }
 
@@ -408,7 +378,7 @@ mod tests {
             json!({"metadata": metadata, "spec": {"claimRef": {"namespace": "shop", "name": holder}}})
         };
         let all = [("older", "data", 1), ("own", "data", 2), ("newer", "data", 3), ("other", "logs", 3)]
-            .map(|one| Volume::from_tree(&volume(one)));
+            .map(|one| VolumeDetails::from_tree(&volume(one)));
         assert_eq!(Vec::from_iter(later_volumes(&claim, &all)), [("newer", "end")]);
     }
 

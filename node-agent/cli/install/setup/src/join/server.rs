@@ -12,15 +12,9 @@ use skep_host::{machine_runtime, programs, terminal, units};
 use skep_machine::{Node, Paths, Settings};
 use skep_streams::pin;
 use skep_views::FromTree as _;
+use skep_views::accounts::Review;
 
 const REVIEWS: &str = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews";
-
-skep_views::views! {
-    /// A SelfSubjectAccessReview.
-    struct Review {
-        is_allowed: bool = "status" / "allowed",
-    }
-}
 
 /// Checks what a server needs and a node does not. Changes nothing.
 pub(super) fn check(
@@ -50,7 +44,7 @@ fn check_rights(api: &Api) -> Result<()> {
         "spec": {"nonResourceAttributes": {"path": format!("{}/keys", servers::PATH), "verb": "post"}},
     });
     let answer = api.create(REVIEWS, &review).context("the server does not say what the token allows")?;
-    if !Review::from_tree(&answer).is_allowed {
+    if !Review::from_tree(&answer).status.allowed {
         bail!(
             "the token allows machines to join as nodes, but not as servers: print another command on a server with \
              `skep token create --server --print-join-command`"

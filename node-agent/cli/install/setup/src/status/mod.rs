@@ -15,6 +15,7 @@ use skep_host::record::{Record, Role};
 use skep_host::servers::{self, Server, member};
 use skep_host::{address, api_address, cluster_settings, kubeconfigs, pod_network, terminal, units};
 use skep_machine::{Node, Paths, Settings};
+use skep_views::discovery::ServerVersion;
 use skep_views::{ConditionStatus, NodeDetails, Text};
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
@@ -24,11 +25,6 @@ use std::path::Path;
 const RENEWAL_FAILED: SignedDuration = SignedDuration::from_hours(24 * 30);
 
 skep_views::views! {
-    /// The answer at `/version`.
-    struct Version {
-        git_version: Option<Text> = "gitVersion",
-    }
-
     struct ComponentStatus {
         conditions: Box<[ComponentCondition]> = "conditions",
     }
@@ -204,7 +200,7 @@ fn changed_address(machine: &Node, object: &NodeDetails) -> Option<String> {
 
 fn cluster(paths: &Paths, api: &Api, record: &Record, machine: &Node, report: &mut Report) {
     let version = match api.read("/version") {
-        Ok(Version { git_version }) => git_version.unwrap_or_else(|| "unknown version".into()),
+        Ok(ServerVersion { git_version }) => git_version.unwrap_or_else(|| "unknown version".into()),
         Err(refusal) => {
             report.facts.push(("Server", format!("{}, unreachable", record.server)));
             let at = record.server.trim_start_matches("https://");

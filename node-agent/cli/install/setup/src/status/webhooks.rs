@@ -4,30 +4,12 @@ use serde_json::Value;
 use skep_host::api::Refusal;
 use skep_object::well_known::SERVICE_NAME;
 use skep_views::endpoints::Endpoint;
-use skep_views::{EndpointSlice, FromTree as _, Reference, Service, Text, items};
+use skep_views::webhooks::WebhookConfiguration;
+use skep_views::{EndpointSlice, FromTree as _, Service, Text, items};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Reads a path of the API.
 type Get<'a> = &'a dyn Fn(&str) -> Result<Value, Refusal>;
-
-skep_views::strings! {
-    /// What happens to a request when its webhook does not answer.
-    enum FailurePolicy { Fail, Ignore }
-}
-
-skep_views::views! {
-    /// A mutating or validating webhook configuration.
-    struct Configuration {
-        name: Text = "metadata" / "name",
-        webhooks: Box<[Webhook]> = "webhooks",
-    }
-
-    struct Webhook {
-        /// None if it is called by a URL.
-        service: Option<Reference> = "clientConfig" / "service",
-        failure_policy: FailurePolicy = "failurePolicy",
-    }
-}
 
 /// The webhooks that call a Service.
 #[derive(Default)]
@@ -73,12 +55,14 @@ fn called_services(get: Get<'_>) -> Result<BTreeMap<(Text, Text), Callers>, Refu
     let mut services = BTreeMap::<_, Callers>::new();
     for kind in ["mutatingwebhookconfiguration", "validatingwebhookconfiguration"] {
         let list = get(&format!("/apis/admissionregistration.k8s.io/v1/{kind}s"))?;
-        for Configuration { name, webhooks } in items(&list) {
-            for Webhook { service, failure_policy } in webhooks {
-                let Some(service) = service else { continue };
-                let callers = services.entry((service.namespace, service.name)).or_default();
+        for WebhookConfiguration { name, webhooks } in items(&list) {
+            for webhook in webhooks {
+                let Some(service) = &webhook.client.service else { continue };
+                let callers = services
+                    .entry((Text::from(&*service.namespace), Text::from(&*service.name)))
+                    .or_default();
                 callers.configurations.insert(format!("{kind}/{name}"));
-                callers.refuses_requests |= failure_policy != FailurePolicy::Ignore;
+                callers.refuses_requests |= webhook.failure_policy != "Ignore";
             }
         }
     }

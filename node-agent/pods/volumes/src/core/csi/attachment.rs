@@ -1,12 +1,13 @@
 //! Whether a volume is attached to this node. Source: `pkg/volume/csi/csi_attacher.go`.
 
 use super::request::Texts;
-use crate::core::views::{Attachment, NodeVolumes};
+use crate::core::views::Attachment;
+use skep_views::NodeDetails;
 use tonic::Code;
 
 /// Whether the control plane keeps a volume attached to the node, as far as the Node object says.
-pub fn is_listed(node: &NodeVolumes, unique_name: &str) -> bool {
-    node.status.attached.iter().any(|one| one.name == unique_name)
+pub fn is_listed(node: &NodeDetails, unique_name: &str) -> bool {
+    node.status.volumes_attached.iter().any(|one| one.name == unique_name)
 }
 
 /// What the driver's controller says about a VolumeAttachment, or why the volume cannot be used yet.
@@ -61,9 +62,9 @@ mod tests {
     fn a_volume_is_used_only_while_it_is_attached() {
         let node =
             json!({"status": {"volumesAttached": [{"name": "kubernetes.io/csi/d^h", "devicePath": ""}]}});
-        let node = NodeVolumes::from_tree(&node);
+        let node = NodeDetails::from_tree(&node);
         assert!(is_listed(&node, "kubernetes.io/csi/d^h") && !is_listed(&node, "kubernetes.io/csi/d^i"));
-        assert!(!is_listed(&NodeVolumes::from_tree(&json!({})), "kubernetes.io/csi/d^h"));
+        assert!(!is_listed(&NodeDetails::from_tree(&json!({})), "kubernetes.io/csi/d^h"));
         let status = json!({"attached": true, "attachmentMetadata": {"device": "/dev/x"}});
         assert_eq!(metadata(&Attachment::from_tree(&json!({"status": status}))).unwrap()["device"], "/dev/x");
         for (attachment, expected) in [

@@ -8,13 +8,14 @@ pub mod messages;
 pub mod node_info;
 pub mod request;
 
-use super::views::{DriverDetails, VolumeSpec};
 use k8s_openapi::api::core::v1::{CSIVolumeSource, Pod};
 use layout::sha256;
 use messages::{NodeGetCapabilitiesResponse, rpc};
 use serde::{Deserialize, Serialize};
 use skep_pods_lifecycle::pod::sandbox::{PodId, id};
-use skep_views::Reference;
+use skep_views::storage::CsiDriverSpec;
+use skep_views::volume_details::Spec;
+use skep_views::{CsiDriver, Reference};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -58,7 +59,7 @@ pub struct CsiSource {
 
 impl CsiSource {
     /// Reads the spec of a PersistentVolume; `None` unless its type is `csi`.
-    pub fn of_volume(spec: &VolumeSpec) -> Option<Self> {
+    pub fn of_volume(spec: &Spec) -> Option<Self> {
         let csi = spec.csi.as_ref()?;
         let secret = |Reference { namespace, name, .. }: &Reference| {
             (!name.is_empty())
@@ -98,45 +99,22 @@ impl CsiSource {
 /// What the CSIDriver object says of a driver.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DriverPolicy {
-    /// Whether volumes are attached to the node before they are mounted.
-    pub attaches: bool,
-    /// Whether it gets the name of the pod.
-    pub wants_pod: bool,
-    /// Whether it wants to refresh volumes regularly.
-    pub republishes: bool,
-    /// Whose group volumes get: `ReadWriteOnceWithFSType`, `File` or `None`.
-    pub group_policy: String,
-    /// Audiences and lifetimes in seconds of the tokens that it gets.
-    pub tokens: Vec<(String, Option<i64>)>,
-    /// Whether it gets the tokens as a secret, not as an attribute.
-    pub has_secret_tokens: bool,
-    /// How often it is asked again for its maximum number of volumes on this node; `None` for never.
-    pub limit_period: Option<Duration>,
-    /// Modes of volumes; `None` without a CSIDriver object.
-    modes: Option<Vec<String>>,
+    /// Its spec; the default one without an object.
+    pub spec: CsiDriverSpec,
+    /// Whether there is an object.
+    exists: bool,
 }
 
 impl DriverPolicy {
     /// Reads a CSIDriver, which may be missing.
-    pub fn read(driver: Option<DriverDetails>) -> Self {
-        let exists = driver.is_some();
-        let spec = driver.unwrap_or_default().spec;
-        Self {
-            attaches: spec.attaches != Some(false),
-            wants_pod: spec.wants_pod,
-            republishes: spec.republishes,
-            group_policy: spec.group_policy.unwrap_or_else(|| "ReadWriteOnceWithFSType".to_owned()),
-            tokens: spec.tokens.into_iter().map(|token| (token.audience, token.seconds)).collect(),
-            has_secret_tokens: spec.has_secret_tokens,
-            limit_period: spec.limit_seconds.map(Duration::from_secs),
-            modes: exists.then(|| spec.modes.into()),
-        }
+    pub fn read(driver: Option<CsiDriver>) -> Self {
+        Self { exists: driver.is_some(), spec: driver.unwrap_or_default().spec }
     }
 
     /// Checks that the driver supports persistent or inline volumes.
     pub fn check_mode(&self, source: &CsiSource) -> Result<(), String> {
         let mode = if source.is_inline { "Ephemeral" } else { "Persistent" };
-        let why = match &self.modes {
+        let why = match self.exists.then_some(&self.spec.modes) {
             None if !source.is_inline => return Ok(()),
             None => "no CSIDriver object".to_owned(),
             Some(modes) if modes.iter().any(|one| one == mode) => return Ok(()),
@@ -148,13 +126,13 @@ impl DriverPolicy {
     /// Whether the driver has to be asked for its maximum number of volumes. `age` is the time since it was asked; `None` if its last answer
     /// has proved wrong.
     pub fn is_limit_due(&self, age: Option<Duration>) -> bool {
-        self.limit_period.is_some_and(|period| age.is_none_or(|age| age >= period))
+        self.spec.limit_seconds.is_some_and(|period| age.is_none_or(|age| age.as_secs() >= period))
     }
 
     /// Whether the agent gives a volume to the pod's `fsGroup`, if the driver cannot do that itself.
     pub fn changes_group(&self, source: &CsiSource, read_only: bool) -> bool {
         let single = |mode: &String| mode == "ReadWriteOnce" || mode == "ReadWriteOncePod";
-        match self.group_policy.as_str() {
+        match self.spec.group_policy.as_str() {
             _ if read_only => false,
             "None" => false,
             "File" => true,

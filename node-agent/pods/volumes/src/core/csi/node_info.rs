@@ -2,8 +2,8 @@
 //! Source: `pkg/volume/csi/nodeinfomanager`.
 
 use super::messages::NodeGetInfoResponse;
-use crate::core::views::{CsiNode, DriverEntry};
 use serde_json::{Map, Value, json};
+use skep_views::storage::{CsiNode, DriverEntry};
 use skep_views::{FromTree, ObjectMeta};
 
 /// Annotation of nodes with their names for CSI drivers, as JSON.

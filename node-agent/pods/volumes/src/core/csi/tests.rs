@@ -1,9 +1,8 @@
 use super::messages::{NodeServiceCapability, Rpc, mode};
 use super::request::{Mount, pod_attributes, tokens_text};
 use super::*;
-use crate::core::views::VolumeDetails;
 use serde_json::{Value, json};
-use skep_views::FromTree;
+use skep_views::{FromTree, VolumeDetails};
 use std::path::Path;
 
 fn persistent_source() -> CsiSource {
@@ -72,7 +71,7 @@ fn inline_volumes_have_a_handle_of_their_own() {
     assert_eq!(source.publish_secret, Some(SecretName { namespace: "d".into(), name: "key".into() }));
     let ephemeral = |modes: Value| json!({"spec": {"volumeLifecycleModes": modes}});
     let check = |driver: Option<&Value>, source: &CsiSource| {
-        DriverPolicy::read(driver.map(DriverDetails::from_tree)).check_mode(source)
+        DriverPolicy::read(driver.map(CsiDriver::from_tree)).check_mode(source)
     };
     assert!(check(None, &source).unwrap_err().contains("no CSIDriver object"));
     assert!(check(Some(&ephemeral(json!(["Persistent"]))), &source).is_err());
@@ -87,7 +86,7 @@ fn the_group_is_changed_as_the_driver_says() {
     let plain = CsiSource { fs_type: String::new(), ..persistent.clone() };
     let changes = |policy: &str, source: &CsiSource| {
         let driver = json!({"spec": {"fsGroupPolicy": policy}});
-        DriverPolicy::read(Some(DriverDetails::from_tree(&driver))).changes_group(source, false)
+        DriverPolicy::read(Some(CsiDriver::from_tree(&driver))).changes_group(source, false)
     };
     for (policy, source, expected) in [
         ("ReadWriteOnceWithFSType", &persistent, true),
@@ -104,7 +103,7 @@ fn the_group_is_changed_as_the_driver_says() {
 #[test]
 fn only_drivers_that_want_it_are_asked_again_for_their_maximum() {
     let is_due = |spec: Value, age: Option<u64>| {
-        DriverPolicy::read(Some(DriverDetails::from_tree(&json!({"spec": spec}))))
+        DriverPolicy::read(Some(CsiDriver::from_tree(&json!({"spec": spec}))))
             .is_limit_due(age.map(Duration::from_secs))
     };
     let often = || json!({"nodeAllocatableUpdatePeriodSeconds": 10});
