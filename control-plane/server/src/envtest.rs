@@ -6,7 +6,7 @@
 use crate::flags::Cli;
 use anyhow::{Context, Result};
 use clap::{ArgAction, CommandFactory};
-use skep_foreign::{Program, Translation};
+use skep_foreign_flags::{Program, Translation};
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -27,7 +27,7 @@ type Flags = BTreeMap<String, Vec<String>>;
 fn flags(line: &[OsString]) -> Flags {
     let words = line.iter().map(|word| word.to_string_lossy().into_owned()).filter(|word| !word.is_empty());
     let mut flags = Flags::new();
-    for (name, value) in skep_foreign::flags(&words.skip(1).collect::<Vec<_>>()) {
+    for (name, value) in skep_foreign_flags::flags(&words.skip(1).collect::<Vec<_>>()) {
         flags.entry(name).or_default().push(value);
     }
     if ["help", "h", "version"].iter().any(|name| flags.contains_key(*name)) {
@@ -181,6 +181,6 @@ mod tests {
         let others = names.filter(|name| {
             skep_settings::find(name).is_none() && !own.contains(name) && !name.starts_with("joining-")
         });
-        assert_eq!(others.collect::<std::collections::BTreeSet<_>>(), skep_foreign::passed_flags());
+        assert_eq!(others.collect::<std::collections::BTreeSet<_>>(), skep_foreign_flags::passed_flags());
     }
 }

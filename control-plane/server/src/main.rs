@@ -131,12 +131,12 @@ mod tests {
 
     #[test]
     fn every_flag_is_a_setting_or_on_the_command_line_of_the_installer() {
-        let mut settings = skep_machine::Settings::default();
+        let mut settings = skep_configuration::Settings::default();
         for name in ["hardening", "pod-encryption", "service-proxy"] {
             settings.set(name, ["off"]).unwrap();
         }
         settings.set("pod-network", ["external"]).unwrap();
-        let arguments = skep_machine::commands::server(std::path::Path::new("/d"), &settings);
+        let arguments = skep_configuration::commands::server(std::path::Path::new("/d"), &settings);
         // Users pass these with the setting `server-args`.
         let exempt = ["audit-", "authentication-", "authorization-", "oidc-", "requestheader-", "shutdown-"];
         skep_reference::settings::check_command_line(

@@ -25,9 +25,9 @@ use skep_client::{Client, Config, HttpClient, Informer, KnownServers, PodCidrs, 
 use skep_dataplane::{
     Config as DataplaneConfig, Dataplane, Forwarding, SocketScope, TcMode, uplinks_from_pins,
 };
-use skep_network::ipam::Ranges;
-use skep_network::veth::Sources;
-use skep_network::{Config as NetworkConfig, Network};
+use skep_pod_interfaces::ipam::Ranges;
+use skep_pod_interfaces::veth::Sources;
+use skep_pod_interfaces::{Config as NetworkConfig, Network};
 use skep_pods::cgroup::Cgroups;
 use skep_traffic::connections::{self as traffic, Traffic};
 use skep_traffic::requests::{self, RequestMetrics};
@@ -304,7 +304,7 @@ impl Agent {
         if let PodSockets::Kubelet(mount) = self.pod_sockets() {
             let own = all_attached.then(|| socket_scope::OwnNetwork {
                 network: network.clone(),
-                config: flags.cni_conf_dir.join(skep_network::precedence::OWN),
+                config: flags.cni_conf_dir.join(skep_pod_interfaces::precedence::OWN),
                 pods: informers.pods.clone(),
             });
             tasks::spawn(socket_scope::follow_kubelet(

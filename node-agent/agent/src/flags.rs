@@ -422,13 +422,13 @@ mod tests {
 
     #[test]
     fn every_flag_is_a_setting_or_on_the_command_line_of_the_installer() {
-        let settings = skep_machine::Settings::default();
-        let cluster = skep_machine::Cluster::from_settings(&settings).unwrap();
-        let node = skep_machine::Node { name: "a".into(), ips: vec!["192.0.2.1".parse().unwrap()] };
-        let files = skep_machine::Paths::below(Path::new("/")).node();
+        let settings = skep_configuration::Settings::default();
+        let cluster = skep_configuration::Cluster::from_settings(&settings).unwrap();
+        let node = skep_configuration::Node { name: "a".into(), ips: vec!["192.0.2.1".parse().unwrap()] };
+        let files = skep_configuration::Paths::below(Path::new("/")).node();
         let (bpf_object, cgroup_root) = (Some("/o".into()), Some("/c".into()));
-        let files = skep_machine::NodeFiles { bpf_object, cgroup_root, systemd_cgroup: true, ..files };
-        let arguments = skep_machine::commands::agent(&cluster, &node, &files, &settings);
+        let files = skep_configuration::NodeFiles { bpf_object, cgroup_root, systemd_cgroup: true, ..files };
+        let arguments = skep_configuration::commands::agent(&cluster, &node, &files, &settings);
         // The first has the right default, `skep run agent` adds the next two, and the others are for an agent beside a kubelet.
         let exempt =
             ["dns-kubeconfig", "host-logins", "skep-program", "role", "metrics-", "daemonset", "remove"];

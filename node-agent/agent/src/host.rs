@@ -4,8 +4,8 @@ use crate::status::{AgentStatus, Subject};
 use crate::uplink::Uplinks;
 use anyhow::Context as _;
 use rtnetlink::MulticastGroup;
-use skep_network::Network;
-use skep_network::monitor::Monitor;
+use skep_pod_interfaces::Network;
+use skep_pod_interfaces::monitor::Monitor;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -54,7 +54,7 @@ fn accept_router_advertisements(uplinks: &Uplinks) -> anyhow::Result<()> {
 /// Enables IP forwarding.
 pub(crate) fn enable_forwarding(v6: bool, uplinks: &Uplinks) -> anyhow::Result<()> {
     set(FORWARD, "1")?;
-    if !v6 || !skep_network::veth::has_ipv6() {
+    if !v6 || !skep_pod_interfaces::veth::has_ipv6() {
         return Ok(());
     }
     accept_router_advertisements(uplinks)?;
@@ -64,7 +64,7 @@ pub(crate) fn enable_forwarding(v6: bool, uplinks: &Uplinks) -> anyhow::Result<(
 /// Enables IP forwarding again whenever another program disables it: pods could reach only their own node.
 pub(crate) async fn keep_forwarding(v6: bool, uplinks: watch::Receiver<Uplinks>, status: AgentStatus) {
     let mut monitor = Monitor::open(&[MulticastGroup::Ipv4Netconf, MulticastGroup::Ipv6Netconf]);
-    let v6 = v6 && skep_network::veth::has_ipv6();
+    let v6 = v6 && skep_pod_interfaces::veth::has_ipv6();
     loop {
         let lost: Vec<&str> = [FORWARD, FORWARD6].into_iter().take(1 + usize::from(v6)).collect();
         let lost: Vec<&str> = lost.into_iter().filter(|name| read(name) != "1").collect();
@@ -136,7 +136,11 @@ fn cause(files: &[(PathBuf, String)], lost: &[&str]) -> String {
 
 /// The unspecified address: `::`, which includes IPv4, if the kernel supports IPv6.
 pub(crate) fn unspecified_address() -> IpAddr {
-    if skep_network::veth::has_ipv6() { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() }
+    if skep_pod_interfaces::veth::has_ipv6() {
+        Ipv6Addr::UNSPECIFIED.into()
+    } else {
+        Ipv4Addr::UNSPECIFIED.into()
+    }
 }
 
 /// Whether systemd is shutting the machine down.

@@ -15,7 +15,7 @@ use crate::{
 use anyhow::Context as _;
 use futures::TryFutureExt as _;
 use skep_base::Backoff;
-use skep_network::Network;
+use skep_pod_interfaces::Network;
 use skep_pods::eviction::Evictor;
 use skep_pods::eviction::core::Signal;
 use skep_pods::eviction::images::ImageCollector;

@@ -12,7 +12,7 @@ use serde_json::Value;
 use skep_dataplane::Status;
 use skep_macros::dyn_async;
 use skep_metrics::Exposition;
-use skep_network::Network;
+use skep_pod_interfaces::Network;
 use skep_pods::server::AgentEndpoints;
 use skep_pods::server::traffic::InterfaceTraffic;
 use skep_reports::{

@@ -5,8 +5,8 @@ use crate::status::Subject;
 use crate::{addresses, qdiscs, routes, tasks};
 use serde_json::json;
 use skep_client::{Collection, Patch, PodCidrs, WriteOptions};
-use skep_network::veth::Sources;
-use skep_network::{Network, precedence};
+use skep_pod_interfaces::veth::Sources;
+use skep_pod_interfaces::{Network, precedence};
 use skep_settings::pod_network::NetworkMode;
 use skep_views::{NodeDetails, PodDetails, View as _};
 use std::collections::BTreeSet;
@@ -31,7 +31,7 @@ pub(crate) async fn make_way(base: &Base) -> anyhow::Result<()> {
         qdiscs::remove_empty().await?;
     }
     let (base, config) = (base.clone(), network_config(flags, Sources { v4: None, v6: None }, None));
-    let mut left = skep_network::uninstall(&config)?;
+    let mut left = skep_pod_interfaces::uninstall(&config)?;
     tasks::spawn(async move {
         loop {
             let pods = connected_pods(&base);
@@ -51,7 +51,7 @@ pub(crate) async fn make_way(base: &Base) -> anyhow::Result<()> {
             base.status.set_problems(Subject::StrayPods, former.into_iter().chain(outside).collect());
             tokio::time::sleep(PERIOD).await;
             if left > 0 {
-                left = skep_network::uninstall(&config).unwrap_or(left);
+                left = skep_pod_interfaces::uninstall(&config).unwrap_or(left);
             }
         }
     });

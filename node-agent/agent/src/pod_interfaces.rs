@@ -4,7 +4,7 @@ use crate::policies::Policies;
 use crate::service_translation::ServiceTranslation;
 use skep_dataplane::{Dataplane, PodAttachment};
 use skep_macros::dyn_async;
-use skep_network::Attachment;
+use skep_pod_interfaces::Attachment;
 use std::sync::Arc;
 
 /// The interfaces of this node's pods, with what the pods' annotations and network policies say about them.
@@ -23,7 +23,7 @@ impl PodInterfaces {
 }
 
 #[dyn_async]
-impl skep_network::Dataplane for PodInterfaces {
+impl skep_pod_interfaces::Dataplane for PodInterfaces {
     fn attach(&self, a: &Attachment) -> Result<(), String> {
         let pod = PodAttachment {
             ifindex: a.ifindex,

@@ -9,7 +9,7 @@ use rtnetlink::{Error, Handle};
 /// # Errors
 /// When the kernel refuses.
 pub(crate) async fn remove_empty() -> Result<(), Error> {
-    let handle = skep_network::veth::open().map_err(|_| Error::RequestFailed)?;
+    let handle = skep_pod_interfaces::veth::open().map_err(|_| Error::RequestFailed)?;
     let all: Vec<_> = handle.qdisc().get().execute().try_collect().await?;
     for found in all.iter().filter(|qdisc| qdisc.attributes.contains(&clsact())) {
         let index = found.header.index;

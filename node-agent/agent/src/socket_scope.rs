@@ -8,7 +8,7 @@ use crate::status::{AgentStatus, Subject};
 use skep_agent_common::pods_cgroup::find;
 use skep_client::Informer;
 use skep_dataplane::SocketScope;
-use skep_network::Network;
+use skep_pod_interfaces::Network;
 use skep_pods::cgroup::Cgroups;
 use skep_views::{PodDetails, View as _};
 use std::collections::BTreeMap;

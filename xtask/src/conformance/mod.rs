@@ -89,7 +89,7 @@ pub struct ConformanceArgs {
     #[arg(long, value_name = "PATH")]
     apply: Option<PathBuf>,
     /// The setting `hardening` of the cluster. `cis` omits AlwaysPullImages, since the images are imported.
-    #[arg(long, value_name = "LEVEL", default_value = "basic", value_parser = skep_machine::hardening::LEVELS, conflicts_with = "against")]
+    #[arg(long, value_name = "LEVEL", default_value = "basic", value_parser = skep_configuration::hardening::LEVELS, conflicts_with = "against")]
     hardening: String,
     /// Argument for all agents, such as `--host-routing=kernel`; can be repeated.
     #[arg(long = "agent-arg", value_name = "ARG", allow_hyphen_values = true)]

@@ -5,7 +5,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use skep_machine::containerd::Version;
+use skep_configuration::containerd::Version;
 
 use super::Group;
 use crate::conda;

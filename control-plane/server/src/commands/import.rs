@@ -7,7 +7,7 @@ use anyhow::{Result, bail};
 use clap::Args;
 use skep_client::net::ProxyVariables;
 use skep_client::{Config, HttpClient, Overrides};
-use skep_migration::{Options, Report};
+use skep_import::{Options, Report};
 use skep_settings::import::{ImportFlags, PROBLEMS_FOUND};
 
 /// Reads another cluster.
@@ -20,7 +20,7 @@ pub(crate) struct ImportCommand {
 /// Says why a server would not start with a value of a setting.
 pub(crate) type Check = fn(&str, &str) -> Result<()>;
 
-fn store_settings(values: Values) -> Result<skep_migration::Record> {
+fn store_settings(values: Values) -> Result<skep_import::Record> {
     let mut record = Record::new(&[]);
     record.values = values;
     Ok((stored_settings::KEY.into(), serde_json::to_vec(&record)?.into()))
@@ -60,7 +60,7 @@ impl ImportCommand {
         let progress =
             |resource: &str, objects| progress.show(&format!("{objects} objects read: {resource}"));
         tokio::select! {
-            report = skep_migration::import(&client, output.as_deref(), options, accept, progress) => report,
+            report = skep_import::import(&client, output.as_deref(), options, accept, progress) => report,
             // So that the temporary files are removed.
             () = signals.next() => bail!("interrupted; nothing was written"),
         }

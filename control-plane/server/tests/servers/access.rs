@@ -87,7 +87,7 @@ async fn each_shared_flag_has_its_effect_after_a_join_and_a_restore() {
     let [mut one, mut two, mut copy] = ["one", "two", "copy"].map(|name| Server::new(dir.path().join(name)));
     let (own, log) = (tempfile::tempdir().unwrap(), dir.path().join("audit.log"));
     let samples = samples(&log);
-    let all = KEYS.iter().map(|key| key.name).chain(skep_foreign::passed_flags());
+    let all = KEYS.iter().map(|key| key.name).chain(skep_foreign_flags::passed_flags());
     let covered: BTreeSet<_> = samples.iter().filter_map(|(flag, _)| group_of(flag)).collect();
     assert_eq!(covered, all.filter_map(group_of).collect());
     fs::write(own.path().join("pods"), PODS).unwrap();

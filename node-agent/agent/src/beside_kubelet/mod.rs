@@ -17,8 +17,8 @@ use crate::status::{AgentStatus, Subject};
 use crate::{bgp, policies, qdiscs, routes, tasks};
 use hyper::StatusCode;
 use skep_client::{Client, Collection, Informer};
-use skep_network::Network;
-use skep_network::veth::Sources;
+use skep_pod_interfaces::Network;
+use skep_pod_interfaces::veth::Sources;
 use skep_pods::server::AgentEndpoints;
 use skep_pods::workers::limiter;
 use skep_pods_api_client::Api;
@@ -178,7 +178,7 @@ pub(crate) async fn remove(flags: &Flags) -> anyhow::Result<()> {
     let mut failures = Vec::new();
     if flags.role() == Role::Network {
         let config = network_config(flags, Sources { v4: None, v6: None }, None);
-        match skep_network::uninstall(&config) {
+        match skep_pod_interfaces::uninstall(&config) {
             Ok(0) => {}
             Ok(pods) => tracing::warn!(
                 pods,

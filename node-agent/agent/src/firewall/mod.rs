@@ -25,9 +25,9 @@ use skep_firewall::{
     Acceptance, Findings, Machine, Policy, Port, Rules, explain_diversions, explain_missing_rule,
     interface_of,
 };
-use skep_network::Network;
 use skep_object::Object;
 use skep_object::well_known::SERVICE_NAME;
+use skep_pod_interfaces::Network;
 use skep_reports::RoutingReport;
 use skep_views::{EndpointSlice, View as _};
 use std::net::Ipv4Addr;

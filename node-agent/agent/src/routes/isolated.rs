@@ -2,7 +2,7 @@
 
 use rtnetlink::packet_route::link::{InfoData, InfoVeth};
 use rtnetlink::{Handle, LinkBridge, LinkMessageBuilder, LinkUnspec, LinkVeth, RouteMessageBuilder};
-use skep_network::netns;
+use skep_pod_interfaces::netns;
 use std::fs::File;
 use std::net::IpAddr;
 use std::os::fd::AsRawFd as _;

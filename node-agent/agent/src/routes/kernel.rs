@@ -128,7 +128,7 @@ pub(super) async fn reconcile(
     uplink: Option<&str>,
     programs: impl AsyncFnOnce(Tunnel) -> Result<(), String>,
 ) -> Result<Reconciliation, Error> {
-    let handle = skep_network::veth::open().map_err(Error::Socket)?;
+    let handle = skep_pod_interfaces::veth::open().map_err(Error::Socket)?;
     let (locals, uplink_mtu) = interfaces(&handle, uplink).await.map_err(Error::Read)?;
     let plan = plan(own, nodes, &locals, settings);
     let mut done = Reconciliation::default();
@@ -199,7 +199,7 @@ pub(super) async fn remove(cluster: &[IpNet]) -> Result<(), Error> {
 /// # Errors
 /// When the kernel refuses.
 pub(super) async fn remove_tunnel(name: &str) -> Result<(), Error> {
-    let handle = skep_network::veth::open().map_err(Error::Socket)?;
+    let handle = skep_pod_interfaces::veth::open().map_err(Error::Socket)?;
     tunnel::remove(&handle, name).await.map_err(Error::RemoveTunnel)
 }
 
@@ -208,7 +208,7 @@ pub(super) async fn remove_tunnel(name: &str) -> Result<(), Error> {
 /// # Errors
 /// When reading from the kernel fails, or the first change that fails.
 pub(super) async fn remove_routes(cluster: &[IpNet], kept: &[IpNet]) -> Result<(), Error> {
-    let handle = skep_network::veth::open().map_err(Error::Socket)?;
+    let handle = skep_pod_interfaces::veth::open().map_err(Error::Socket)?;
     // A network may have two routes, of different precedence.
     for _ in 0..2 {
         let found = existing_routes(&handle, cluster, &Tunnel::default()).await.map_err(Error::Read)?;
@@ -636,7 +636,7 @@ mod tests {
 
     #[test]
     fn reconciling_5000_unchanged_nodes_causes_no_notification() {
-        use skep_network::monitor::Monitor;
+        use skep_pod_interfaces::monitor::Monitor;
         isolated(async || {
             interface("eth0", "192.0.2.1/24").await;
             let remote = (1..5000u16).map(|number| {
@@ -699,7 +699,7 @@ mod tests {
 
     #[test]
     fn removed_route_is_restored() {
-        use skep_network::monitor::Monitor;
+        use skep_pod_interfaces::monitor::Monitor;
         isolated(async || {
             interface("eth0", "192.0.2.1/24").await;
             reconcile("a", &nodes()[..2], &settings(), None, async |_| Ok(())).await.unwrap();

@@ -32,7 +32,7 @@ use rtnetlink::MulticastGroup;
 use skep_base::cidr::IpNet;
 use skep_client::PodCidrs;
 use skep_client::{Change, Client, Informer};
-use skep_network::monitor::{Monitor, RepairBackoff};
+use skep_pod_interfaces::monitor::{Monitor, RepairBackoff};
 use skep_reports::EncryptionReport;
 use skep_wireguard::State;
 use std::collections::BTreeMap;
@@ -96,7 +96,7 @@ pub(crate) async fn remove(cluster: &[IpNet]) -> anyhow::Result<()> {
 async fn update_cidrs(settings: &mut Settings, mut cidrs: Vec<IpNet>) {
     let mut former = std::mem::take(&mut settings.cluster);
     // With `ipv6.disable=1` the kernel rejects IPv6 routes.
-    let is_usable = |net: &IpNet| !net.addr().is_ipv6() || skep_network::veth::has_ipv6();
+    let is_usable = |net: &IpNet| !net.addr().is_ipv6() || skep_pod_interfaces::veth::has_ipv6();
     cidrs.retain(is_usable);
     former.retain(|net| is_usable(net) && !cidrs.iter().any(|kept| kept.contains(net)));
     if !former.is_empty()

@@ -183,7 +183,7 @@ async fn create_probe_interface(ip: Ipv4Addr) -> io::Result<()> {
         return Ok(());
     }
     let other = |e: rtnetlink::Error| io::Error::other(format!("interface {NAME}: {e}"));
-    let handle = skep_network::veth::open()?;
+    let handle = skep_pod_interfaces::veth::open()?;
     if let Ok(former) = if_nametoindex(NAME) {
         // The kernel may remove that of an older version at any moment: it ends with its agent.
         let _ = handle.link().del(former).execute().await;

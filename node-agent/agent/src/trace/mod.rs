@@ -31,7 +31,7 @@ use serde_json::Value;
 use skep_client::PodCidrs;
 use skep_dataplane::trace::{DryRun, LiveMaps};
 use skep_dataplane::{PodAttachment, Protocol};
-use skep_network::Network;
+use skep_pod_interfaces::Network;
 use skep_reports::TraceReport;
 use skep_views::{PodDetails, View as _};
 use std::net::IpAddr;

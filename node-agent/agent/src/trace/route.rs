@@ -30,7 +30,7 @@ pub(super) enum Route {
 /// # Errors
 /// When it cannot be asked.
 pub(super) async fn find(to: IpAddr) -> Result<Route, String> {
-    let handle = skep_network::veth::open().map_err(|error| error.to_string())?;
+    let handle = skep_pod_interfaces::veth::open().map_err(|error| error.to_string())?;
     let length = if to.is_ipv4() { 32 } else { 128 };
     let query = RouteMessageBuilder::<IpAddr>::new().destination_prefix(to, length);
     let query = query.map_err(|error| error.to_string())?.build();

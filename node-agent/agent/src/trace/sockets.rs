@@ -1,7 +1,7 @@
 //! Whether a server's port is open, from the kernel's socket tables (proc_net(5)).
 
 use skep_dataplane::Protocol;
-use skep_network::netns;
+use skep_pod_interfaces::netns;
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};

@@ -9,7 +9,7 @@ use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkFlags, LinkInfo, L
 use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteType};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rtnetlink::{Handle, MulticastGroup};
-use skep_network::monitor::Monitor;
+use skep_pod_interfaces::monitor::Monitor;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
@@ -85,7 +85,7 @@ async fn follow_changes(
 /// When reading from the kernel fails.
 pub(crate) async fn find(settings: &Settings, former: &Uplinks) -> anyhow::Result<Uplinks> {
     // Requests need a socket without a subscription: netlink-proto mistakes a notification for a reply if their sequence numbers match.
-    let handle = skep_network::veth::open()?;
+    let handle = skep_pod_interfaces::veth::open()?;
     Ok(choose(&read(&handle).await?, settings, former))
 }
 

@@ -1,9 +1,9 @@
 //! `skep`: sets up, joins and resets the machines of a cluster.
 
 use clap::{CommandFactory, Parser, Subcommand};
-use skep_host::{cluster_settings, terminal};
-use skep_machine::paths::Paths;
-use skep_machine::settings::KEYS;
+use skep_configuration::paths::Paths;
+use skep_configuration::settings::KEYS;
+use skep_local_node::{cluster_settings, terminal};
 use skep_setup::flags::{AllSettings, JoinSettings};
 use skep_setup::{bundle, import, init, join, kubeconfig, reset, restore, snapshot, status, token};
 use std::path::PathBuf;
@@ -143,7 +143,7 @@ fn execute(cli: Cli) -> anyhow::Result<()> {
         Command::Join { target, settings } => join::join(&paths, &target, settings.0),
         Command::Snapshot(action) => snapshot::run(&paths, action),
         Command::Token(action) => token::run(&paths, &action),
-        Command::Run { program } => skep_launcher::run(&paths, program, skep_check::restrict_files),
+        Command::Run { program } => skep_launcher::run(&paths, program, skep_host_checks::restrict_files),
         Command::AdoptContainerd => skep_launcher::takeover::step(&paths),
         Command::Kubeconfig { server } => kubeconfig::print(&paths, server.as_deref()),
         Command::Container { start } => skep_node_image::run(&paths, start),
@@ -152,9 +152,9 @@ fn execute(cli: Cli) -> anyhow::Result<()> {
         Command::Reset(options) => reset::reset(&paths, options),
         Command::SupportBundle { output } => bundle::bundle(&paths, output.as_deref()),
         Command::Check { upgrade: true, force, .. } => {
-            skep_launcher::upgrade::check(&paths, force, skep_check::check_upgrade)
+            skep_launcher::upgrade::check(&paths, force, skep_host_checks::check_upgrade)
         }
-        Command::Check { join, server, cis, .. } => skep_check::command(&paths, join, server, cis),
+        Command::Check { join, server, cis, .. } => skep_host_checks::command(&paths, join, server, cis),
         Command::Completion { shell } => {
             clap_complete::generate(shell, &mut Cli::command(), "skep", &mut std::io::stdout());
             Ok(())

@@ -1,6 +1,6 @@
 //! `docs/configuration.md` lists every setting.
 
-use skep_machine::settings::{KEYS, Key, Kind, Scope};
+use skep_configuration::settings::{KEYS, Key, Kind, Scope};
 use skep_reference::page;
 
 #[test]

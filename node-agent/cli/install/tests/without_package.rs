@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used, clippy::panic)] // helpers of tests
 
-use skep_machine::containerd::Version;
+use skep_configuration::containerd::Version;
 use skep_testing::skip;
 use std::path::Path;
 use std::process::Command;

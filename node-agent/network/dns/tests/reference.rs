@@ -16,11 +16,11 @@ fn released_flags_are_there_and_documented() {
 
 #[test]
 fn every_flag_is_a_setting_or_on_the_command_line_of_the_installer() {
-    let settings = skep_machine::Settings::default();
-    let cluster = skep_machine::Cluster::from_settings(&settings).unwrap();
-    let node = skep_machine::Node { name: "a".into(), ips: vec!["192.0.2.1".parse().unwrap()] };
-    let files = skep_machine::Paths::below(Path::new("/")).node();
-    let arguments = skep_machine::commands::dns(&cluster, &node, &files, &settings);
+    let settings = skep_configuration::Settings::default();
+    let cluster = skep_configuration::Cluster::from_settings(&settings).unwrap();
+    let node = skep_configuration::Node { name: "a".into(), ips: vec!["192.0.2.1".parse().unwrap()] };
+    let files = skep_configuration::Paths::below(Path::new("/")).node();
+    let arguments = skep_configuration::commands::dns(&cluster, &node, &files, &settings);
     // `skep run` adds --user when it runs as root.
     skep_reference::settings::check_command_line(Daemon::Dns, &Flags::command(), &arguments, &["user"]);
 }

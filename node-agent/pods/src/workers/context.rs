@@ -10,7 +10,7 @@ use crate::workers::user_namespaces::UserNamespaces;
 use futures::future::BoxFuture;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod};
-use skep_network::Network;
+use skep_pod_interfaces::Network;
 use skep_pods_api_client::{Api, ObjectKind};
 use skep_pods_devices::claims::DeviceClaims;
 use skep_pods_devices::manager::Assignments;

@@ -3,9 +3,9 @@
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::Pod;
 use skep_client::Informer;
-use skep_network::Network;
-use skep_network::bandwidth::{InvalidBandwidth, Limits};
 use skep_object::Object;
+use skep_pod_interfaces::Network;
+use skep_pod_interfaces::bandwidth::{InvalidBandwidth, Limits};
 use skep_pods_api_client::Api;
 use skep_pods_host::clock::steady;
 use skep_pods_lifecycle::pod::rules;

@@ -47,7 +47,7 @@ pub fn command_line(config: &Config, node: &Node, layout: &Layout) -> Result<Com
         settings.set(setting, [config.node_dir(node).join(folder).display().to_string()])?;
     }
     let mut agent = command(layout.bin().join("skep-agent"));
-    agent.args(skep_machine::commands::agent(&config.facts()?, &node.identity(), &files, &settings));
+    agent.args(skep_configuration::commands::agent(&config.facts()?, &node.identity(), &files, &settings));
     if !config.agent_args.iter().any(|argument| argument.starts_with("--eviction-hard")) {
         agent.arg(format!("--eviction-hard={EVICTION_HARD}"));
     }

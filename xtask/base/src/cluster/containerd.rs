@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
-use skep_machine::containerd::{Containerd, Version};
+use skep_configuration::containerd::{Containerd, Version};
 
 use super::config::{Config, Node};
 use super::{crio, daemons};
@@ -17,7 +17,7 @@ use crate::proc::in_parallel;
 use crate::run::{captured, command, text, which};
 
 /// Reference of the pause image. Its tag is a version, so with the default pull policy it is never pulled.
-pub use skep_machine::PAUSE_IMAGE;
+pub use skep_configuration::PAUSE_IMAGE;
 /// Reference of the demo image.
 pub const DEMO_IMAGE: &str = concat!("localhost/skep-demo:", env!("CARGO_PKG_VERSION"));
 /// Reference of the gateway's image, as the server of this version names it.

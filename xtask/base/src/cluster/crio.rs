@@ -7,7 +7,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
-use skep_machine::PAUSE_IMAGE;
+use skep_configuration::PAUSE_IMAGE;
 
 use super::config::{Config, Node};
 use super::daemons;

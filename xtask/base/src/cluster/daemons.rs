@@ -1,8 +1,8 @@
 //! Settings and paths for the command lines of a cluster's daemons. Installed machines use the same functions with other values.
 
 use anyhow::Result;
-use skep_machine::api_address::{self, SOCKET};
-use skep_machine::{Cluster, NodeFiles, Settings, hardening};
+use skep_configuration::api_address::{self, SOCKET};
+use skep_configuration::{Cluster, NodeFiles, Settings, hardening};
 
 use super::config::{Config, Node};
 use super::program::cgroup_root;
@@ -58,8 +58,8 @@ impl Config {
 impl Node {
     /// Its name and addresses for command lines.
     #[must_use]
-    pub fn identity(&self) -> skep_machine::Node {
-        skep_machine::Node { name: self.name.clone(), ips: self.ips().collect() }
+    pub fn identity(&self) -> skep_configuration::Node {
+        skep_configuration::Node { name: self.name.clone(), ips: self.ips().collect() }
     }
 
     /// The settings of its daemons.
@@ -147,8 +147,12 @@ mod tests {
         let cluster = cluster.with_agents(2, "10.245.7.0/24".parse().unwrap(), 1).unwrap();
         let of = |node: &Node| -> Vec<(String, String)> {
             let (facts, files) = (cluster.facts().unwrap(), paths(&cluster, node));
-            let arguments =
-                skep_machine::commands::agent(&facts, &node.identity(), &files, &node.settings().unwrap());
+            let arguments = skep_configuration::commands::agent(
+                &facts,
+                &node.identity(),
+                &files,
+                &node.settings().unwrap(),
+            );
             let words: Vec<String> =
                 arguments.iter().map(|word| word.to_string_lossy().into_owned()).collect();
             words.chunks(2).map(|pair| (pair[0].clone(), pair[1].clone())).collect()

@@ -23,7 +23,12 @@ pub fn command_line(config: &Config, node: &Node, layout: &Layout) -> Result<Com
     let files = daemons::paths(config, node);
     fs::create_dir_all(&files.dns_data)?;
     let mut dns = command(layout.bin().join("skep-dns"));
-    dns.args(skep_machine::commands::dns(&config.facts()?, &node.identity(), &files, &node.settings()?));
+    dns.args(skep_configuration::commands::dns(
+        &config.facts()?,
+        &node.identity(),
+        &files,
+        &node.settings()?,
+    ));
     dns.args(&config.dns_args);
     Ok(dns)
 }

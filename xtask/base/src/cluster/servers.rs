@@ -151,17 +151,17 @@ pub fn command_line(config: &Config, server: &Server, layout: &Layout) -> Result
         // For the tests of `externalIPs`.
         settings.set("external-ip-ranges", ["0.0.0.0/0", "::/0"])?;
     }
-    if skep_machine::hardening::is_cis(&settings) {
+    if skep_configuration::hardening::is_cis(&settings) {
         settings
             .set("audit-log-path", [config.server_dir(server).join("audit.log").display().to_string()])?;
     }
-    skep_machine::hardening::prepare_server(&settings, &config.server_dir(server))?;
+    skep_configuration::hardening::prepare_server(&settings, &config.server_dir(server))?;
     let mut program = command(layout.bin().join(SERVER));
     if let Some(lan) = config.lan.filter(|_| config.pebble) {
         settings.set("acme-directory", [pebble::directory(lan.external_client())])?;
         program.env("SSL_CERT_FILE", config.dir.join(pebble::CERTIFICATE));
     }
-    program.args(skep_machine::commands::server(&config.server_dir(server), &settings));
+    program.args(skep_configuration::commands::server(&config.server_dir(server), &settings));
     if config.servers > 1 {
         program.args(["--peer-address", &config.peer_address(server)]);
     }

@@ -81,11 +81,13 @@ pub fn serve(config: &Config, archives: &[PathBuf]) -> Result<()> {
     let names = registry.names.clone();
     let url = registry.serve(config.server_ip.into())?;
     let mirrors: Vec<String> = names.iter().map(|name| format!("{name}={url}")).collect();
-    let mirrors = skep_machine::registries::Registries::default().with_mirrors(&mirrors);
+    let mirrors = skep_configuration::registries::Registries::default().with_mirrors(&mirrors);
     for node in &config.nodes {
         match config.crio {
             Some(_) => crio::set_mirror(config, node, names.iter(), &url)?,
-            None => drop(skep_machine::registries::write(&containerd::registries(config, node), &mirrors)?),
+            None => {
+                drop(skep_configuration::registries::write(&containerd::registries(config, node), &mirrors)?)
+            }
         }
     }
     Ok(())

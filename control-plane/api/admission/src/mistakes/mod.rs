@@ -10,7 +10,7 @@ pub use keys::mistaken_keys;
 
 use crate::forbidden;
 use serde_json::Value;
-use skep_foreign::replaced::{self, Program};
+use skep_foreign_flags::replaced::{self, Program};
 use skep_object::{GroupResource, Object, Status};
 use skep_registry::cache::Caches;
 use skep_registry::hooks::{Operation, Origin, WriteRequest};

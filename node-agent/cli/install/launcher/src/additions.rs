@@ -1,9 +1,9 @@
 //! Merges the user's settings of containerd into Skep's, key by key. containerd's own `imports` replace the whole table of a plugin.
 
 use anyhow::{Context, Result, anyhow};
-use skep_host::entries;
-use skep_machine::containerd::HEADER;
-use skep_machine::{Paths, text};
+use skep_configuration::containerd::HEADER;
+use skep_configuration::{Paths, text};
+use skep_local_node::entries;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use toml::{Table, Value};
@@ -220,7 +220,7 @@ fn share_cgroup_driver(all: &mut Table, plugin: &str) -> Option<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skep_machine::containerd::{Containerd, Version};
+    use skep_configuration::containerd::{Containerd, Version};
 
     /// The configuration of a machine with these files, as the table of the plugin for pods and as a whole, and the warnings.
     fn with(version: Version, files: &[(&str, &str)]) -> Result<(Value, Table, Vec<String>)> {

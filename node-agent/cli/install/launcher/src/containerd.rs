@@ -4,9 +4,9 @@ use crate::additions::{self, Merged};
 use crate::release::{self, version};
 use crate::{damage, registries_yaml};
 use anyhow::{Context, Result};
-use skep_host::{entries, programs};
-use skep_machine::containerd::{Containerd, Version};
-use skep_machine::{PAUSE_IMAGE, Paths};
+use skep_configuration::containerd::{Containerd, Version};
+use skep_configuration::{PAUSE_IMAGE, Paths};
+use skep_local_node::{entries, programs};
 use std::path::Path;
 
 /// Archive of the package's sandbox image.
@@ -118,7 +118,7 @@ mod tests {
             ("/usr/share/containers/selinux/contexts", "", true),
             ("/sys/fs/selinux/enforce", "0", false),
         ] {
-            skep_machine::files::replace(&paths.at(file), text.as_bytes(), 0o644).unwrap();
+            skep_configuration::files::replace(&paths.at(file), text.as_bytes(), 0o644).unwrap();
             let config = configuration(&paths, &program).unwrap().text;
             assert!(config.contains(&format!("\nenable_selinux = {expected}\n")), "{config}");
         }

@@ -5,10 +5,10 @@ use crate::containerd::{dump, findings_with};
 use crate::release::{self, Release};
 use crate::{damage, logins, registries_yaml, takeover};
 use anyhow::{Context, Result};
-use skep_host::programs::{self, exec};
-use skep_host::record::Record;
-use skep_host::secrets;
-use skep_machine::{Paths, Settings, files, proxy, registries};
+use skep_configuration::{Paths, Settings, files, proxy, registries};
+use skep_local_node::programs::{self, exec};
+use skep_local_node::record::Record;
+use skep_local_node::secrets;
 use std::ffi::OsString;
 use std::path::PathBuf;
 

@@ -3,7 +3,7 @@
 
 use crate::bolt::{self, Values};
 use anyhow::{Context, Result};
-use skep_host::entries;
+use skep_local_node::entries;
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};

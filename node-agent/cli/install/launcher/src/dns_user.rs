@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result};
 use nix::unistd::User;
-use skep_host::entries;
+use skep_local_node::entries;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, lchown};
 use std::path::Path;

@@ -16,13 +16,13 @@ pub mod upgrade;
 
 use anyhow::{Context, Result, bail};
 use skep_base::addresses;
-use skep_host::own_node::{host_name, issue_credentials, link_admin, server_url};
-use skep_host::programs::exec_daemon;
-use skep_host::record::{Record, Role};
-use skep_host::servers::{member, peer_address};
-use skep_host::{address, forwarding, kubeconfigs, machine_runtime, programs};
-use skep_machine::cluster::Node;
-use skep_machine::{Paths, Settings, commands, files, hardening};
+use skep_configuration::cluster::Node;
+use skep_configuration::{Paths, Settings, commands, files, hardening};
+use skep_local_node::own_node::{host_name, issue_credentials, link_admin, server_url};
+use skep_local_node::programs::exec_daemon;
+use skep_local_node::record::{Record, Role};
+use skep_local_node::servers::{member, peer_address};
+use skep_local_node::{address, forwarding, kubeconfigs, machine_runtime, programs};
 use std::time::Duration;
 
 /// A program of a node.
@@ -93,10 +93,11 @@ pub fn run(paths: &Paths, program: Program, restrict_files: fn(&Paths, Role) -> 
             peer_address::add(paths, &mut settings, &record)?;
             if paths.is_container() {
                 // Other containers find this one by its name, also after it has got another address.
-                let name = host_name().ok().filter(|name| skep_machine::settings::value::is_dns_name(name));
+                let name =
+                    host_name().ok().filter(|name| skep_configuration::settings::value::is_dns_name(name));
                 settings.set("tls-san", [settings.values("tls-san"), name.as_slice()].concat())?;
             }
-            let proxy = skep_machine::proxy::environment(&settings, &record.cluster, node, |name| {
+            let proxy = skep_configuration::proxy::environment(&settings, &record.cluster, node, |name| {
                 std::env::var(name).ok()
             });
             variables.extend(proxy.into_iter().map(|(name, value)| (name, value.into())));
@@ -144,9 +145,10 @@ pub fn run(paths: &Paths, program: Program, restrict_files: fn(&Paths, Role) -> 
                 }
             }
             if ["otlp-metrics-url", "otlp-flows-url"].iter().any(|url| settings.text(url).is_some()) {
-                let proxy = skep_machine::proxy::environment(&settings, &record.cluster, node, |name| {
-                    std::env::var(name).ok()
-                });
+                let proxy =
+                    skep_configuration::proxy::environment(&settings, &record.cluster, node, |name| {
+                        std::env::var(name).ok()
+                    });
                 variables.extend(proxy.into_iter().map(|(name, value)| (name, value.into())));
             }
             let mut arguments = commands::agent(&cluster, node, &node_files, &settings);

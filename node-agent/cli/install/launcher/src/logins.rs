@@ -4,8 +4,8 @@
 use crate::additions::{IMAGES, RUNTIME};
 use anyhow::Result;
 use serde_json::json;
-use skep_host::entries;
-use skep_machine::{Paths, files};
+use skep_configuration::{Paths, files};
+use skep_local_node::entries;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use toml::{Table, Value};
@@ -72,7 +72,7 @@ fn sandbox_image(configuration: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skep_machine::containerd::{Containerd, Version};
+    use skep_configuration::containerd::{Containerd, Version};
     use std::os::unix::fs::PermissionsExt;
 
     #[test]
@@ -88,7 +88,7 @@ mod tests {
             let found: serde_json::Value =
                 serde_json::from_slice(&std::fs::read(file(&paths)).unwrap()).unwrap();
             assert_eq!(found["hosts"], json!({"r:5000": ["z", "a:1", "r:5000"]}));
-            assert_eq!(found["sandboxImage"], skep_machine::PAUSE_IMAGE);
+            assert_eq!(found["sandboxImage"], skep_configuration::PAUSE_IMAGE);
         }
         assert_eq!(file(&paths).metadata().unwrap().permissions().mode() & 0o77, 0);
         write(&paths, &Logins::new(), || Ok(String::new())).unwrap();

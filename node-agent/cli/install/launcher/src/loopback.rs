@@ -1,7 +1,7 @@
 //! The CNI plugin `loopback`, which containerd calls for every pod unless it is told not to. `skep-cni` acts as that plugin under its name.
 
 use anyhow::{Context, Result};
-use skep_machine::{Paths, files};
+use skep_configuration::{Paths, files};
 use std::path::{Path, PathBuf};
 
 /// The target of the link, a copy of `skep-cni`. Its name tells Skep's link from those of others.

@@ -2,8 +2,8 @@
 //! Spegel, replace them.
 
 use crate::registries_yaml;
-use skep_machine::registries::{self, OTHERS, REFUSED};
-use skep_machine::{Paths, Settings};
+use skep_configuration::registries::{self, OTHERS, REFUSED};
+use skep_configuration::{Paths, Settings};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use toml::{Table, Value};
@@ -84,8 +84,9 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let paths = Paths::below(root.path());
         let dir = paths.registries();
-        let put =
-            |file: PathBuf, text: &str| skep_machine::files::replace(&file, text.as_bytes(), 0o644).unwrap();
+        let put = |file: PathBuf, text: &str| {
+            skep_configuration::files::replace(&file, text.as_bytes(), 0o644).unwrap()
+        };
         let said = || warnings(&paths, &Settings::default()).join("\n");
         let says = |text: &str| assert!(said().contains(text), "{text}: {}", said());
         put(paths.at("/ca"), "");

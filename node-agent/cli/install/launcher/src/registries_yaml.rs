@@ -4,8 +4,8 @@ use crate::logins::Logins;
 use anyhow::{Context, Result, bail, ensure};
 use base64::{Engine, engine::general_purpose::STANDARD};
 use serde::Deserialize;
-use skep_machine::registries::{DOCKER_HUB, Mirror, OTHERS, Registries, Tls};
-use skep_machine::{Paths, text};
+use skep_configuration::registries::{DOCKER_HUB, Mirror, OTHERS, Registries, Tls};
+use skep_configuration::{Paths, text};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
@@ -314,13 +314,14 @@ mod tests {
         let registry = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         registry.set_nonblocking(true).unwrap();
         let host = registry.local_addr().unwrap().to_string();
-        let ctr = skep_host::programs::find(&Paths::below("/".as_ref()), "ctr").expect("install containerd");
+        let ctr =
+            skep_local_node::programs::find(&Paths::below("/".as_ref()), "ctr").expect("install containerd");
         for (key, configs) in [(&*host, "{}"), ("*", &*format!("{{'{host}': }}"))] {
             let mirrors =
                 format!("{{'{key}': {{endpoint: ['{host}'], rewrite: {{'^team/(.*)': 'mine/$1'}}}}}}");
             let all = parsed(&format!("mirrors: {mirrors}\nconfigs: {configs}")).unwrap();
             let dir = tempfile::tempdir().unwrap();
-            skep_machine::registries::write(dir.path(), &all.hosts).unwrap();
+            skep_configuration::registries::write(dir.path(), &all.hosts).unwrap();
             let mut fetch = std::process::Command::new(&ctr);
             fetch
                 .env_clear()

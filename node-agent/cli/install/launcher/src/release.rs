@@ -3,8 +3,8 @@
 
 use anyhow::{Context, Result, bail, ensure};
 use nix::sys::memfd::{MFdFlags, memfd_create};
-use skep_machine::containerd::Version;
-use skep_machine::{Paths, files};
+use skep_configuration::containerd::Version;
+use skep_configuration::{Paths, files};
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{Read, Seek, Write};

@@ -4,10 +4,10 @@
 //! or a reboot, until the check has passed and has removed them.
 
 use anyhow::{Context, Result, bail};
-use skep_host::last_snapshot::{self, Before};
-use skep_host::record::{Record, Role};
-use skep_host::{programs, terminal, units};
-use skep_machine::{Paths, commands};
+use skep_configuration::{Paths, commands};
+use skep_local_node::last_snapshot::{self, Before};
+use skep_local_node::record::{Record, Role};
+use skep_local_node::{programs, terminal, units};
 use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::path::{Path, PathBuf};

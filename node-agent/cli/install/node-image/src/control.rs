@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, anyhow, bail};
 use serde::{Deserialize, Serialize};
-use skep_host::units::{self, Action, Manager};
+use skep_local_node::units::{self, Action, Manager};
 use std::io::Write;
 use std::net::Shutdown;
 use std::os::unix::net::UnixStream;

@@ -11,9 +11,9 @@ pub use k3s::Flags as K3sFlags;
 
 use anyhow::{Context, Result, ensure};
 use jiff::SignedDuration;
-use skep_host::record::Record;
-use skep_host::units;
-use skep_machine::{Paths, Settings};
+use skep_configuration::{Paths, Settings};
+use skep_local_node::record::Record;
+use skep_local_node::units;
 use skep_setup::bootstrap_token::Token;
 use skep_setup::flags::{AllSettings, JoinSettings};
 use skep_setup::join::Target;
@@ -121,7 +121,7 @@ fn set_up(paths: &Paths, start: Option<Start>) -> Result<()> {
 
 /// Whether kind has made this container. It passes no argument and no variable, but names its nodes alike, and mounts the kernel's modules.
 fn is_of_kind(paths: &Paths) -> bool {
-    let name = skep_host::own_node::host_name().unwrap_or_default();
+    let name = skep_local_node::own_node::host_name().unwrap_or_default();
     let role = name.trim_end_matches(|c: char| c.is_ascii_digit());
     (role.ends_with("-control-plane") || role.ends_with("-worker")) && paths.at("/lib/modules").exists()
 }

@@ -4,7 +4,7 @@ use anyhow::{Context, Result, bail, ensure};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
 use ring::rand::{SystemRandom, generate};
-use skep_machine::{Paths, files};
+use skep_configuration::{Paths, files};
 use std::fs;
 use std::path::Path;
 

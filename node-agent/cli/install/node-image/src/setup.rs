@@ -2,10 +2,10 @@
 
 use anyhow::Result;
 use jiff::SignedDuration;
-use skep_foreign::Translation;
-use skep_host::record::Record;
-use skep_host::{api, own_node, terminal, units};
-use skep_machine::{Paths, Settings};
+use skep_configuration::{Paths, Settings};
+use skep_foreign_flags::Translation;
+use skep_local_node::record::Record;
+use skep_local_node::{api, own_node, terminal, units};
 use skep_setup::bootstrap_token::Token;
 use skep_setup::join::{Target, discovery};
 use skep_setup::{init, join, token};

@@ -2,7 +2,7 @@
 
 use clap::error::ErrorKind;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
-use skep_machine::settings::{KEYS, Key, Kind, Scope, Settings};
+use skep_configuration::settings::{KEYS, Key, Kind, Scope, Settings};
 use std::path::absolute;
 
 /// Every setting, for the machine that starts a cluster.

@@ -1,8 +1,8 @@
 //! `skep import`, which `skep-server` carries out.
 
 use anyhow::Result;
-use skep_host::programs;
-use skep_machine::Paths;
+use skep_configuration::Paths;
+use skep_local_node::programs;
 use skep_settings::import::ImportFlags;
 use std::ffi::OsString;
 

@@ -6,13 +6,13 @@ use crate::{system_files, token};
 use anyhow::{Context, Result, bail};
 use http::Method;
 use serde_json::json;
-use skep_check::Part;
-use skep_host::api::Api;
-use skep_host::own_node::{self, await_server, issue_credentials, node_name, server_url};
-use skep_host::record::{Record, Role};
-use skep_host::secrets;
-use skep_host::{address, api_address, kubeconfigs, machine_runtime, servers, units};
-use skep_machine::{Cluster, Node, Paths, Settings, files, hardening};
+use skep_configuration::{Cluster, Node, Paths, Settings, files, hardening};
+use skep_host_checks::Part;
+use skep_local_node::api::Api;
+use skep_local_node::own_node::{self, await_server, issue_credentials, node_name, server_url};
+use skep_local_node::record::{Record, Role};
+use skep_local_node::secrets;
+use skep_local_node::{address, api_address, kubeconfigs, machine_runtime, servers, units};
 use skep_object::well_known::CONTROL_PLANE;
 
 /// Starts the server and the node of this machine, or continues where an earlier attempt failed.
@@ -61,7 +61,7 @@ pub fn init(paths: &Paths, mut flags: Settings, pool_addresses: &[String]) -> Re
     match &before {
         None => {
             eprintln!("Checking this machine");
-            skep_check::report(&skep_check::run(paths, &settings, Part::FirstServer))?;
+            skep_host_checks::report(&skep_host_checks::run(paths, &settings, Part::FirstServer))?;
         }
         // What the server has stored depends on them.
         Some(record) if paths.store().exists() => {

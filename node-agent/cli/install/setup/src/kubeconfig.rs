@@ -1,9 +1,9 @@
 //! `skep kubeconfig`: the administrator's kubeconfig for another machine.
 
 use anyhow::{Result, bail};
-use skep_host::record::{Record, Role};
-use skep_host::{api, kubeconfigs, own_node};
-use skep_machine::Paths;
+use skep_configuration::Paths;
+use skep_local_node::record::{Record, Role};
+use skep_local_node::{api, kubeconfigs, own_node};
 use std::time::Duration;
 
 /// Prints the kubeconfig. A container may still be starting.

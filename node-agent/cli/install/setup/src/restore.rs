@@ -5,11 +5,11 @@ use anyhow::{Context, Result, bail, ensure};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use skep_host::api::{self, Api};
-use skep_host::pod_network::has_started;
-use skep_host::record::{Record, read_versioned};
-use skep_host::terminal;
-use skep_machine::{Paths, Settings, files, hardening};
+use skep_configuration::{Paths, Settings, files, hardening};
+use skep_local_node::api::{self, Api};
+use skep_local_node::pod_network::has_started;
+use skep_local_node::record::{Record, read_versioned};
+use skep_local_node::terminal;
 use skep_settings::{KEYS, Scope};
 use skep_views::{FromTree as _, PodDetails, Text};
 use std::collections::BTreeMap;
@@ -187,7 +187,7 @@ impl Restored {
         // Containers on one host have the same boot ID, and so has a machine after `skep reset`.
         let restored = Timestamp::try_from(paths.restored().metadata()?.modified()?)?;
         let is_new = |time| is_between(time, restored, Timestamp::now());
-        api::wait(&format!("node {name}"), skep_host::own_node::TIMEOUT, || {
+        api::wait(&format!("node {name}"), skep_local_node::own_node::TIMEOUT, || {
             let node = api.node(name).map_err(|refusal| refusal.message)?;
             let is_own = node.status.info.boot_id == boot.trim()
                 && node.status.conditions.iter().any(|one| is_new(one.last_heartbeat_time));

@@ -1,8 +1,8 @@
 //! `skep snapshot`: runs `skep-server snapshot` with the settings of this machine.
 
 use anyhow::{Context, Result};
-use skep_host::programs;
-use skep_machine::{Paths, Settings};
+use skep_configuration::{Paths, Settings};
+use skep_local_node::programs;
 use skep_settings::snapshot::ObjectCommand;
 use std::os::unix::process::CommandExt;
 use std::process::Command;

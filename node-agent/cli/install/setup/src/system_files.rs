@@ -3,8 +3,8 @@
 //! them.
 
 use anyhow::{Context, Result};
-use skep_host::programs::output;
-use skep_machine::{Paths, files};
+use skep_configuration::{Paths, files};
+use skep_local_node::programs::output;
 use std::path::{Path, PathBuf};
 
 /// First line of the files that are written here. Files without it are the user's own and stay as they are.

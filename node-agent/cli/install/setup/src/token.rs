@@ -8,11 +8,11 @@ use http::Method;
 use jiff::{SignedDuration, Timestamp};
 use ring::rand::{SecureRandom, SystemRandom};
 use serde_json::json;
-use skep_host::api::{self, Api};
-use skep_host::record::Record;
-use skep_host::{api_address, terminal};
-use skep_machine::settings::value::duration;
-use skep_machine::{Paths, Settings};
+use skep_configuration::settings::value::duration;
+use skep_configuration::{Paths, Settings};
+use skep_local_node::api::{self, Api};
+use skep_local_node::record::Record;
+use skep_local_node::{api_address, terminal};
 use skep_object::well_known::BOOTSTRAP_TOKEN;
 use skep_streams::pin;
 use skep_views::Secret;
@@ -103,7 +103,7 @@ pub fn run(paths: &Paths, action: &Action) -> Result<()> {
 fn warn_of_firewall(paths: &Paths) -> Result<()> {
     let settings = Settings::of_machine(paths)?;
     let cluster = Record::existing(paths)?.cluster(&settings)?;
-    let found = skep_check::for_further_servers(paths, &settings, &cluster);
+    let found = skep_host_checks::for_further_servers(paths, &settings, &cluster);
     found.iter().for_each(|problem| terminal::report("warning", &problem.message));
     Ok(())
 }

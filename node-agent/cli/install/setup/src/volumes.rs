@@ -1,7 +1,7 @@
 //! Finds volumes of this machine whose data is not there.
 
-use skep_host::api::Api;
-use skep_machine::Paths;
+use skep_configuration::Paths;
+use skep_local_node::api::Api;
 use skep_object::well_known::HOSTNAME;
 use skep_views::VolumeDetails;
 

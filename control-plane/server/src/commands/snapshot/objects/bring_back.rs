@@ -128,7 +128,7 @@ impl<'a> Work<'a> {
             if !lines.is_empty() {
                 out += &format!("\n{title}\n");
             }
-            lines.iter().try_for_each(|line| skep_migration::list_item(&mut out, "-", line))?;
+            lines.iter().try_for_each(|line| skep_import::list_item(&mut out, "-", line))?;
         }
         match self.problems.is_empty() {
             true => println!("{out}\n{} is back.", self.root),

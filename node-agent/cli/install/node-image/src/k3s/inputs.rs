@@ -7,10 +7,10 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use serde_saphyr::DuplicateKeyPolicy;
-use skep_foreign::{K3S_SHORT, Translation, plain};
-use skep_host::entries;
-use skep_machine::settings::find;
-use skep_machine::{Paths, Settings, text};
+use skep_configuration::settings::find;
+use skep_configuration::{Paths, Settings, text};
+use skep_foreign_flags::{K3S_SHORT, Translation, plain};
+use skep_local_node::entries;
 use skep_setup::flags::AllSettings;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -26,7 +26,7 @@ pub struct Flags {
 }
 
 fn names() -> impl Iterator<Item = &'static str> {
-    skep_foreign::k3s_flags().into_iter().filter(|name| find(name).is_none())
+    skep_foreign_flags::k3s_flags().into_iter().filter(|name| find(name).is_none())
 }
 
 impl Args for Flags {
@@ -190,7 +190,7 @@ fn configuration(file: &Path, must_exist: bool) -> Result<BTreeMap<String, Vec<(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use skep_machine::files;
+    use skep_configuration::files;
 
     fn read(line: &str, variables: &[(&str, &str)], files: &[(&str, &str)]) -> Result<Inputs, String> {
         let root = tempfile::tempdir().unwrap();

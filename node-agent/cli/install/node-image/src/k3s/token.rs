@@ -2,9 +2,9 @@
 
 use anyhow::{Context, Result, anyhow};
 use ring::pbkdf2;
-use skep_foreign::Translation;
-use skep_host::api;
-use skep_machine::{Paths, files, text};
+use skep_configuration::{Paths, files, text};
+use skep_foreign_flags::Translation;
+use skep_local_node::api;
 use skep_setup::bootstrap_token::Token;
 use std::num::NonZeroU32;
 use std::time::Duration;

@@ -3,8 +3,8 @@
 use anyhow::{Context, Result, bail, ensure};
 use nix::errno::Errno;
 use nix::mount::{MsFlags, mount};
-use skep_host::terminal;
-use skep_machine::{Paths, files};
+use skep_configuration::{Paths, files};
+use skep_local_node::terminal;
 use std::fs::{self, File};
 
 const OF_K3S: &str = "/var/lib/rancher/k3s";

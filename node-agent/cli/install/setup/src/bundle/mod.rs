@@ -1,6 +1,6 @@
 //! `skep support-bundle`: an archive with logs, settings and state, without secrets.
 
-use skep_host::secrets;
+use skep_local_node::secrets;
 
 use crate::status;
 use anyhow::{Context, Result};
@@ -9,11 +9,11 @@ use jiff::Timestamp;
 use secrets::redact;
 use serde::Serialize;
 use serde_json::{Value, json};
-use skep_check::Part;
-use skep_host::api::Api;
-use skep_host::programs::output;
-use skep_host::{entries, units};
-use skep_machine::{Paths, Settings, text};
+use skep_configuration::{Paths, Settings, text};
+use skep_host_checks::Part;
+use skep_local_node::api::Api;
+use skep_local_node::programs::output;
+use skep_local_node::{entries, units};
 use skep_views::decode::Field;
 use skep_views::{ObjectMeta, Text};
 use std::fs::OpenOptions;
@@ -70,7 +70,7 @@ fn contents(paths: &Paths) -> Vec<(String, String)> {
     add("version", format!("skep {}\n", env!("CARGO_PKG_VERSION")));
     add("status", status::text(paths).unwrap_or_else(|error| format!("{error:#}\n")));
     let settings = Settings::of_machine(paths);
-    let problems = settings.map(|settings| skep_check::run(paths, &settings, Part::Node));
+    let problems = settings.map(|settings| skep_host_checks::run(paths, &settings, Part::Node));
     add(
         "check",
         problems.map_or_else(
@@ -108,7 +108,7 @@ fn contents(paths: &Paths) -> Vec<(String, String)> {
         add(&format!("files/{}", name.trim_start_matches('/')), text);
     }
     let own = Api::open(&paths.node().credentials.join("kubeconfig"));
-    let api = skep_host::api::administrator(paths).or(own);
+    let api = skep_local_node::api::administrator(paths).or(own);
     match api {
         Ok(api) => objects(&api).into_iter().for_each(|(path, text)| add(path, text)),
         Err(error) => add("cluster/error", format!("{error:#}\n")),

@@ -5,7 +5,7 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair, PKCS_ECDSA_P256_SHA256};
 use serde_json::json;
 use skep_client::node_keys::{MACHINE_ID, STILL_READY};
-use skep_host::api::{self, Api};
+use skep_local_node::api::{self, Api};
 use skep_views::certificates::SigningRequest;
 use skep_views::{FromTree as _, Header};
 use std::time::{Duration, Instant};

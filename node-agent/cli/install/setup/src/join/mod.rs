@@ -12,15 +12,15 @@ use crate::init::{mark_control_plane, save_flags};
 use crate::system_files;
 use anyhow::{Context, Result, bail};
 use certificate::Identity;
-use skep_check::Part;
 use skep_client::{Config, Credentials, release};
-use skep_host::api::{Api, CLUSTER_SETTINGS};
-use skep_host::own_node::{node_name, server_url};
-use skep_host::record::{Record, Role};
-use skep_host::{
+use skep_configuration::{Cluster, Node, Paths, Settings, files};
+use skep_host_checks::Part;
+use skep_local_node::api::{Api, CLUSTER_SETTINGS};
+use skep_local_node::own_node::{node_name, server_url};
+use skep_local_node::record::{Record, Role};
+use skep_local_node::{
     address, api_address, cluster_settings, kubeconfigs, machine_runtime, servers, terminal, units,
 };
-use skep_machine::{Cluster, Node, Paths, Settings, files};
 use skep_object::well_known::REACH_PATH;
 use skep_views::NodeDetails;
 use std::collections::BTreeMap;
@@ -49,7 +49,7 @@ pub fn join(paths: &Paths, target: &Target, mut flags: Settings) -> Result<()> {
     address::await_interface(&settings, address::AT_SETUP)?;
     if before.is_none() || becomes_server {
         eprintln!("Checking this machine");
-        skep_check::report(&skep_check::run(paths, &settings, part))?;
+        skep_host_checks::report(&skep_host_checks::run(paths, &settings, part))?;
     }
     let name = node_name(&settings, before.as_ref())?;
     eprintln!("Reading the configuration of the cluster at {}", target.address);
@@ -62,13 +62,13 @@ pub fn join(paths: &Paths, target: &Target, mut flags: Settings) -> Result<()> {
         read_cluster(&api, if role == Role::Server { server::same_release } else { compatible })?;
     let mut settings = cluster.complete(&settings)?;
     if before.is_none() {
-        skep_check::report(&skep_check::joining(paths, &settings, &cluster, part))?;
+        skep_host_checks::report(&skep_host_checks::joining(paths, &settings, &cluster, part))?;
     }
     let mut record = new_record(&settings, role, &name, &contact, cluster)?;
     if becomes_server {
         flags.extend(api_address::of_joining_server(&settings, api_address::published(&published))?);
         settings.extend(flags.clone());
-        skep_check::report(&skep_check::adopted_api_address(paths, &settings, &record.cluster))?;
+        skep_host_checks::report(&skep_host_checks::adopted_api_address(paths, &settings, &record.cluster))?;
         server::check(paths, &settings, &record.node, &contact, &api)?;
     }
     record.cluster(&settings)?;
@@ -113,10 +113,10 @@ pub fn join(paths: &Paths, target: &Target, mut flags: Settings) -> Result<()> {
     eprintln!("Starting the node {name}");
     start(units::OF_WORKER)?;
     let api = own_server.map_or_else(|| Api::open(&credentials.join("kubeconfig")), Ok)?;
-    skep_host::own_node::await_node(&api, &name, &record.cluster, &settings)?;
+    skep_local_node::own_node::await_node(&api, &name, &record.cluster, &settings)?;
     if role == Role::Server {
         mark_control_plane(&api, &name)?;
-        skep_host::own_node::link_admin(paths)?;
+        skep_local_node::own_node::link_admin(paths)?;
     }
     record.complete = true;
     record.write(paths)?;

@@ -4,8 +4,8 @@ use super::discovery;
 use crate::bootstrap_token::Token;
 use anyhow::Result;
 use skep_client::{Config, Credentials};
-use skep_host::api::Api;
-use skep_machine::Paths;
+use skep_configuration::Paths;
+use skep_local_node::api::Api;
 use skep_streams::pin::Pin;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -56,12 +56,12 @@ pub(super) struct Contact {
 
 impl Contact {
     pub(super) fn find(paths: &Paths, target: &Target) -> Result<Self> {
-        let own = skep_host::servers::reach(&target.address)?;
+        let own = skep_local_node::servers::reach(&target.address)?;
         // A server's container creates its token at the end of its start.
         let timeout = Duration::from_secs(if paths.is_container() { 60 } else { 10 });
         let found = discovery::discover(&target.address, &target.token, &target.pins, timeout)?;
         // The address that the cluster advertises may be unreachable from here. Containers keep only their names over a restart.
-        let (url, own) = match skep_host::servers::reach(found.server.trim_start_matches("https://")) {
+        let (url, own) = match skep_local_node::servers::reach(found.server.trim_start_matches("https://")) {
             Ok(own) if !paths.is_container() => (found.server, own),
             _ => (format!("https://{}", target.address), own),
         };

@@ -2,8 +2,8 @@
 
 use super::mounts;
 use crate::snapshot;
-use skep_host::entries;
-use skep_machine::{Paths, Settings};
+use skep_configuration::{Paths, Settings};
+use skep_local_node::entries;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 

@@ -1,11 +1,11 @@
 //! Removes a node's objects in the kernel: eBPF programs, interfaces, routes, the accept rule, cgroups.
 
 use super::{Leftovers, mounts};
+use skep_configuration::Cluster;
+use skep_configuration::Paths;
 use skep_firewall::{POLICY_FILES, remove_accept_rule};
-use skep_host::entries::{self, names};
-use skep_host::programs::output;
-use skep_machine::Cluster;
-use skep_machine::Paths;
+use skep_local_node::entries::{self, names};
+use skep_local_node::programs::output;
 use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};

@@ -1,9 +1,9 @@
 //! The copy of a server's data that outlives a reset: a snapshot, or the files themselves if none can be written.
 
 use anyhow::{Context, Result};
-use skep_host::last_snapshot::{self, Before};
-use skep_host::terminal;
-use skep_machine::{Paths, files};
+use skep_configuration::{Paths, files};
+use skep_local_node::last_snapshot::{self, Before};
+use skep_local_node::terminal;
 use std::fs;
 use std::os::unix::ffi::OsStrExt;
 

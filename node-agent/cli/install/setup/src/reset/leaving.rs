@@ -1,11 +1,11 @@
 //! Removes this machine's server from its cluster, before the reset ends it: until then it counts for the quorum of the others.
 
 use anyhow::{Result, bail};
-use skep_host::api::{self, Api};
-use skep_host::record::Record;
-use skep_host::servers::{self, Server, member};
-use skep_host::{programs, terminal, units};
-use skep_machine::{Paths, files};
+use skep_configuration::{Paths, files};
+use skep_local_node::api::{self, Api};
+use skep_local_node::record::Record;
+use skep_local_node::servers::{self, Server, member};
+use skep_local_node::{programs, terminal, units};
 
 /// What there is of the cluster without this machine's server.
 pub(super) enum Rest {

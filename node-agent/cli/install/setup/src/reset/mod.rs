@@ -16,12 +16,12 @@ use anyhow::{Result, bail, ensure};
 use kept::Entries;
 use last_copy::LastCopy;
 use leaving::Rest;
-use skep_host::machine_runtime::{self, MachineRuntime};
-use skep_host::record::{Record, Role};
-use skep_host::servers::member;
-use skep_host::{entries, forwarding, terminal, units};
+use skep_configuration::{Paths, registries};
 use skep_launcher::loopback;
-use skep_machine::{Paths, registries};
+use skep_local_node::machine_runtime::{self, MachineRuntime};
+use skep_local_node::record::{Record, Role};
+use skep_local_node::servers::member;
+use skep_local_node::{entries, forwarding, terminal, units};
 use std::io::{IsTerminal, Write};
 use std::path::{Path, PathBuf};
 
@@ -138,7 +138,7 @@ pub fn reset(paths: &Paths, options: Options) -> Result<()> {
     println!("This machine is no longer a node.");
     if had_plugin {
         let text = "the interfaces, routes and rules of the CNI plugin remain: remove its files in /etc/cni/net.d, and restart the machine";
-        skep_host::terminal::report("warning", text);
+        skep_local_node::terminal::report("warning", text);
     }
     if !options.keep_data {
         print_kept([backups, Entries::read(paths, was_node).others].concat(), &local_volumes, &flags);

@@ -3,7 +3,7 @@
 use super::Leftovers;
 use nix::errno::Errno;
 use nix::mount::{MntFlags, umount2};
-use skep_machine::Paths;
+use skep_configuration::Paths;
 use std::path::{Path, PathBuf};
 
 /// All mount points, in the order in which they were mounted.

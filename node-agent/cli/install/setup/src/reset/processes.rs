@@ -3,8 +3,8 @@
 use super::Leftovers;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use skep_host::entries;
-use skep_machine::Paths;
+use skep_configuration::Paths;
+use skep_local_node::entries;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};

@@ -1,5 +1,5 @@
 use super::*;
-use skep_machine::{Cluster, Node, Settings};
+use skep_configuration::{Cluster, Node, Settings};
 use std::fs;
 
 /// A directory that is used instead of a machine's `/`.
@@ -180,7 +180,7 @@ fn reset_that_keeps_data_removes_the_link_to_the_admin_kubeconfig_alone() {
     let machine = Machine::new("admin");
     let paths = machine.paths();
     let kubeconfig = machine.write("/var/lib/skep/admin.kubeconfig");
-    skep_host::own_node::link_admin(&paths).unwrap();
+    skep_local_node::own_node::link_admin(&paths).unwrap();
     let mut leftovers = Leftovers::default();
     files(&paths, true, true).iter().for_each(|path| trees::remove(&paths, path, &mut leftovers));
     assert_eq!(leftovers.0, Vec::<String>::new());
@@ -345,7 +345,7 @@ fn snapshots_and_their_key_stay_wherever_the_settings_put_them() {
     let [snapshot, key, ca] = ["store/mine/a.snapshot", "pki/backup.key", "pki/ca.key"]
         .map(|name| machine.write(&format!("/var/lib/skep/{name}")));
     let flags = b"snapshot-dir: /var/lib/skep/store/mine\nsnapshot-key-file: /var/lib/skep/pki/backup.key\n";
-    skep_machine::files::replace(&paths.flags_config(), flags, 0o600).unwrap();
+    skep_configuration::files::replace(&paths.flags_config(), flags, 0o600).unwrap();
     assert_eq!(kept::flags_for_restore(&paths), ["--snapshot-key-file=/var/lib/skep/pki/backup.key"]);
     remove_files(&paths);
     assert!(snapshot.exists() && key.exists() && !ca.exists());

@@ -1,7 +1,7 @@
 //! Removes directories, but never the content of file systems that are mounted in them.
 
 use super::{Leftovers, mounts};
-use skep_machine::Paths;
+use skep_configuration::Paths;
 use std::fs;
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;

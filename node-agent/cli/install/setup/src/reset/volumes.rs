@@ -1,8 +1,8 @@
 //! Data of local volumes: it outlives the node, unless somebody asks for its removal.
 
 use super::{Leftovers, trees};
-use skep_host::entries;
-use skep_machine::{Paths, Settings};
+use skep_configuration::{Paths, Settings};
+use skep_local_node::entries;
 use skep_object::local_volumes::is_volume_name;
 use std::path::{Path, PathBuf};
 

@@ -7,14 +7,14 @@ mod webhooks;
 use crate::volumes;
 use anyhow::{Result, bail};
 use jiff::{SignedDuration, Timestamp};
-use skep_check::{Part, Problem, Severity};
 use skep_client::pod_cidrs;
-use skep_host::api::{Api, readiness};
-use skep_host::machine_runtime::MachineRuntime;
-use skep_host::record::{Record, Role};
-use skep_host::servers::{self, Server, member};
-use skep_host::{address, api_address, cluster_settings, kubeconfigs, pod_network, terminal, units};
-use skep_machine::{Node, Paths, Settings};
+use skep_configuration::{Node, Paths, Settings};
+use skep_host_checks::{Part, Problem, Severity};
+use skep_local_node::api::{Api, readiness};
+use skep_local_node::machine_runtime::MachineRuntime;
+use skep_local_node::record::{Record, Role};
+use skep_local_node::servers::{self, Server, member};
+use skep_local_node::{address, api_address, cluster_settings, kubeconfigs, pod_network, terminal, units};
 use skep_views::discovery::ServerVersion;
 use skep_views::{ConditionStatus, NodeDetails, Text};
 use std::net::IpAddr;
@@ -131,13 +131,13 @@ fn inspect(paths: &Paths, record: &Record) -> Report {
     let settings = Settings::of_machine(paths).and_then(|own| record.cluster.complete(&own));
     match settings.and_then(|settings| record.cluster(&settings).map(|cluster| (settings, cluster))) {
         Ok((settings, cluster)) => {
-            let found = skep_check::conflicts(paths, &settings, &cluster, Part::of(paths, record));
+            let found = skep_host_checks::conflicts(paths, &settings, &cluster, Part::of(paths, record));
             report.add(found);
             report
                 .warnings
                 .extend(settings.network_mode().unwrap_or_default().limitation().map(str::to_owned));
             report.warnings.extend(skep_launcher::lost_registries::warnings(paths, &settings));
-            let map = answering.as_ref().and_then(|api| api.get(skep_host::api::CLUSTER_SETTINGS).ok());
+            let map = answering.as_ref().and_then(|api| api.get(skep_local_node::api::CLUSTER_SETTINGS).ok());
             let published = map.and_then(|mut map| serde_json::from_value(map["data"].take()).ok());
             report.problems.extend(api_address::problems(paths, &settings, published.as_ref()));
         }
@@ -154,7 +154,8 @@ fn inspect(paths: &Paths, record: &Record) -> Report {
 
 /// Adds what this machine's server says about settings, snapshots and manifests. A server that does not answer is reported elsewhere.
 fn own_work(paths: &Paths, report: &mut Report) {
-    let Some(status) = skep_host::api::administrator(paths).ok().and_then(|api| api.server_status().ok())
+    let Some(status) =
+        skep_local_node::api::administrator(paths).ok().and_then(|api| api.server_status().ok())
     else {
         return;
     };

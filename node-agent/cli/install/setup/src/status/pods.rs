@@ -1,6 +1,6 @@
 //! Pure: how many pods of a node run, and what is wrong with the others.
 
-use skep_machine::paths::NodeFiles;
+use skep_configuration::paths::NodeFiles;
 use skep_views::{PodDetails, PodPhase};
 use std::path::{Path, PathBuf};
 
@@ -105,7 +105,7 @@ mod tests {
 
     #[test]
     fn pods_that_mount_only_another_containerd_are_named() {
-        let node = skep_machine::Paths::below(Path::new("/")).node();
+        let node = skep_configuration::Paths::below(Path::new("/")).node();
         let said = |paths: &[&str]| {
             let volumes: Vec<Value> = paths.iter().map(|path| json!({"hostPath": {"path": path}})).collect();
             let real = |path: &Path| PathBuf::from(path.to_string_lossy().replace("/var/run", "/run"));

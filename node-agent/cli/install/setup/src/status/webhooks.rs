@@ -1,7 +1,7 @@
 //! Finds admission webhooks whose Service cannot answer, such as those that a removed add-on has left.
 
 use serde_json::Value;
-use skep_host::api::Refusal;
+use skep_local_node::api::Refusal;
 use skep_object::well_known::SERVICE_NAME;
 use skep_views::endpoints::Endpoint;
 use skep_views::webhooks::WebhookConfiguration;
