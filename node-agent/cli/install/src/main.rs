@@ -144,7 +144,7 @@ fn execute(cli: Cli) -> anyhow::Result<()> {
         Command::Snapshot(action) => snapshot::run(&paths, action),
         Command::Token(action) => token::run(&paths, &action),
         Command::Run { program } => skep_launcher::run(&paths, program, skep_host_checks::restrict_files),
-        Command::AdoptContainerd => skep_launcher::takeover::step(&paths),
+        Command::AdoptContainerd => skep_launcher::containerd::takeover::step(&paths),
         Command::Kubeconfig { server } => kubeconfig::print(&paths, server.as_deref()),
         Command::Container { start } => skep_node_image::run(&paths, start),
         Command::Settings { action } => cluster_settings::run(&paths, action),

@@ -1,19 +1,10 @@
 //! `skep run`: prepares a program's files and command line, and replaces itself by the program (exec).
 
-mod additions;
-mod bolt;
 pub mod containerd;
-mod containerd_start;
-mod damage;
 mod dns_user;
-mod logins;
-pub mod loopback;
-pub mod lost_registries;
-mod registries_yaml;
-mod release;
-pub mod takeover;
 pub mod upgrade;
 
+use self::containerd::{logins, loopback, takeover};
 use anyhow::{Context, Result, bail};
 use skep_base::addresses;
 use skep_configuration::cluster::Node;
@@ -67,7 +58,7 @@ pub fn run(paths: &Paths, program: Program, restrict_files: fn(&Paths, Role) -> 
                 node_files.containerd_socket.display()
             )
         }
-        Program::Containerd => containerd_start::run(paths, &settings, &record),
+        Program::Containerd => containerd::start::run(paths, &settings, &record),
         Program::Server if record.role == Role::Worker => {
             bail!(
                 "this machine has no server: to make it one, run the command that `skep token create --server --print-join-command` \

@@ -17,7 +17,7 @@ use kept::Entries;
 use last_copy::LastCopy;
 use leaving::Rest;
 use skep_configuration::{Paths, registries};
-use skep_launcher::loopback;
+use skep_launcher::containerd::loopback;
 use skep_local_node::machine_runtime::{self, MachineRuntime};
 use skep_local_node::record::{Record, Role};
 use skep_local_node::servers::member;

@@ -136,7 +136,7 @@ fn inspect(paths: &Paths, record: &Record) -> Report {
             report
                 .warnings
                 .extend(settings.network_mode().unwrap_or_default().limitation().map(str::to_owned));
-            report.warnings.extend(skep_launcher::lost_registries::warnings(paths, &settings));
+            report.warnings.extend(skep_launcher::containerd::lost_registries::warnings(paths, &settings));
             let map = answering.as_ref().and_then(|api| api.get(skep_local_node::api::CLUSTER_SETTINGS).ok());
             let published = map.and_then(|mut map| serde_json::from_value(map["data"].take()).ok());
             report.problems.extend(api_address::problems(paths, &settings, published.as_ref()));
@@ -144,7 +144,7 @@ fn inspect(paths: &Paths, record: &Record) -> Report {
         Err(error) => report.problems.push(format!("{error:#}")),
     }
     report.warnings.extend(skep_launcher::containerd::findings(paths));
-    report.problems.extend(skep_launcher::takeover::unfinished(paths));
+    report.problems.extend(skep_launcher::containerd::takeover::unfinished(paths));
     report.problems.extend(skep_launcher::upgrade::unfinished(paths));
     certificates(paths, record, &mut report);
     let known = servers::known(paths).into_iter().map(|at| format!("https://{at}"));

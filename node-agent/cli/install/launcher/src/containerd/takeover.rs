@@ -1,10 +1,10 @@
 //! Moves a node to a newly installed containerd. Until that is complete, accepts the settings and serves the agent, the node uses the
 //! release that last worked, also after a reboot.
 
-use crate::additions::{self, Merged};
-use crate::containerd::{configuration_for, dump};
-use crate::registries_yaml;
-use crate::release::{self, Release, stamp};
+use super::additions::{self, Merged};
+use super::registries_yaml;
+use super::release::{self, Release, stamp};
+use super::{configuration_for, dump};
 use anyhow::{Context, Result, bail, ensure};
 use nix::sys::signal::Signal;
 use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
@@ -64,7 +64,7 @@ fn inputs(paths: &Paths, release: &Release) -> Vec<PathBuf> {
 }
 
 /// Whether the machine's packages can replace the node's containerd.
-pub(super) fn applies(paths: &Paths) -> bool {
+pub(crate) fn applies(paths: &Paths) -> bool {
     !paths.machine_runtime().exists() && !paths.is_container()
 }
 

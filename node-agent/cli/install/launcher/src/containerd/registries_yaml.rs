@@ -1,6 +1,6 @@
 //! Reads k3s' `registries.yaml`: mirrors, logins and CAs. What containerd cannot honour is named.
 
-use crate::logins::Logins;
+use super::logins::Logins;
 use anyhow::{Context, Result, bail, ensure};
 use base64::{Engine, engine::general_purpose::STANDARD};
 use serde::Deserialize;

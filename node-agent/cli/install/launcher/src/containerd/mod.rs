@@ -1,8 +1,18 @@
 //! The configuration of a containerd on this machine, and what is wrong with it.
 
-use crate::additions::{self, Merged};
-use crate::release::{self, version};
-use crate::{damage, registries_yaml};
+mod additions;
+mod bolt;
+mod damage;
+pub(crate) mod logins;
+pub mod loopback;
+pub mod lost_registries;
+mod registries_yaml;
+mod release;
+pub(crate) mod start;
+pub mod takeover;
+
+use self::additions::Merged;
+use self::release::version;
 use anyhow::{Context, Result};
 use skep_configuration::containerd::{Containerd, Version};
 use skep_configuration::{PAUSE_IMAGE, Paths};
@@ -22,7 +32,7 @@ pub fn findings(paths: &Paths) -> Vec<String> {
 }
 
 /// As [`findings`], with the entries of `registries.yaml` that are ignored.
-pub(super) fn findings_with(paths: &Paths, ignored: &[String]) -> Vec<String> {
+fn findings_with(paths: &Paths, ignored: &[String]) -> Vec<String> {
     let file = paths.registries_yaml();
     let mut found: Vec<String> = ignored.iter().map(|text| format!("{}: {text}", file.display())).collect();
     found.extend(damage::set_aside(&paths.node().containerd_root).map(|dir| {
@@ -40,7 +50,7 @@ pub fn configuration(paths: &Paths, program: &Path) -> Result<Merged> {
 }
 
 /// As [`configuration`], for a known version and without a check of `registries.yaml`.
-pub(super) fn configuration_for(paths: &Paths, program: &Path, version: Version) -> Result<Merged> {
+fn configuration_for(paths: &Paths, program: &Path, version: Version) -> Result<Merged> {
     let node_files = paths.node();
     let private = node_files.containerd_state.join("io.containerd.grpc.v1.cri/netns");
     let own = Containerd {
@@ -73,7 +83,7 @@ pub(super) fn configuration_for(paths: &Paths, program: &Path, version: Version)
 }
 
 /// Lets containerd read a configuration. Returns it with all defaults, and the unknown keys, which containerd names from 2.0 on.
-pub(super) fn dump(program: &Path, text: &str) -> Result<(String, Vec<String>)> {
+fn dump(program: &Path, text: &str) -> Result<(String, Vec<String>)> {
     let [all, log] = release::ask(program, &["--config", "/dev/stdin", "config", "dump"], text)?;
     let key = |line: &str| {
         let (_, rest) = line.split_once("Ignoring unknown key")?.1.split_once(" key=")?;

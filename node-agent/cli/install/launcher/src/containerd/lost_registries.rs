@@ -1,7 +1,7 @@
 //! Finds the mirrors and TLS settings that containerd does not see. containerd reads its files at each pull, and other programs, such as
 //! Spegel, replace them.
 
-use crate::registries_yaml;
+use super::registries_yaml;
 use skep_configuration::registries::{self, OTHERS, REFUSED};
 use skep_configuration::{Paths, Settings};
 use std::collections::BTreeMap;

@@ -1,7 +1,7 @@
 //! Gives the logins of `registries.yaml` to the agent, which passes one with each pull. containerd's own setting for them, `registry.configs`,
 //! is deprecated, and its removal is announced for 2.4.
 
-use crate::additions::{IMAGES, RUNTIME};
+use super::additions::{IMAGES, RUNTIME};
 use anyhow::Result;
 use serde_json::json;
 use skep_configuration::{Paths, files};
@@ -14,7 +14,7 @@ use toml::{Table, Value};
 pub(super) type Logins = BTreeMap<String, BTreeMap<&'static str, String>>;
 
 /// The file that the agent reads.
-pub(super) fn file(paths: &Paths) -> PathBuf {
+pub(crate) fn file(paths: &Paths) -> PathBuf {
     paths.at("/run/skep/registry-logins.json")
 }
 

@@ -16,7 +16,7 @@ fn is_own(paths: &Paths, link: &Path) -> bool {
 }
 
 /// Puts `skep_cni` into a directory of plugins as `loopback`, unless another program has put one there.
-pub(super) fn provide(paths: &Paths, skep_cni: &Path, dir: &Path) -> Result<()> {
+pub(crate) fn provide(paths: &Paths, skep_cni: &Path, dir: &Path) -> Result<()> {
     let link = dir.join("loopback");
     if link.exists() && !is_own(paths, &link) {
         return Ok(());

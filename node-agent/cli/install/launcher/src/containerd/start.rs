@@ -1,9 +1,9 @@
 //! Prepares the files of containerd, and starts it.
 
-use crate::additions::Merged;
-use crate::containerd::{dump, findings_with};
-use crate::release::{self, Release};
-use crate::{damage, logins, registries_yaml, takeover};
+use super::additions::Merged;
+use super::release::{self, Release};
+use super::{damage, logins, registries_yaml, takeover};
+use super::{dump, findings_with};
 use anyhow::{Context, Result};
 use skep_configuration::{Paths, Settings, files, proxy, registries};
 use skep_local_node::programs::{self, exec};
@@ -13,7 +13,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 /// Writes containerd's configuration, and replaces this process by it; returns only when that fails.
-pub(super) fn run(paths: &Paths, settings: &Settings, record: &Record) -> Result<()> {
+pub(crate) fn run(paths: &Paths, settings: &Settings, record: &Record) -> Result<()> {
     let node_files = paths.node();
     let path = search_path(paths)?;
     let wanted = registries_yaml::read(paths)?;

@@ -1,7 +1,7 @@
 //! Sets the data of Skep's own containerd aside if a power failure has damaged it. Nothing is deleted, because an image that somebody
 //! imported may exist nowhere else.
 
-use crate::bolt::{self, Values};
+use super::bolt::{self, Values};
 use anyhow::{Context, Result};
 use skep_local_node::entries;
 use std::fs;
