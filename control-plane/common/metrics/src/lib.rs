@@ -88,7 +88,9 @@ impl Exposition {
     /// The text format.
     pub fn into_text(self) -> String {
         // It fails only for a family without a name or without samples.
-        prometheus::TextEncoder.encode_to_string(&self.into_families()).unwrap_or_default()
+        let text = prometheus::TextEncoder.encode_to_string(&self.into_families()).unwrap_or_default();
+        // The library spells infinity as Rust does, not as the format does.
+        text.replace(" inf\n", " +Inf\n")
     }
 }
 
