@@ -1,7 +1,7 @@
 //! systemd-logind announces shutdowns of the machine, and delays them while a program holds an inhibitor lock.
 //! Source: the documentation of `org.freedesktop.login1`; kubelet `nodeshutdown/systemd/inhibit_linux.go`.
 
-use super::{BUS, ManagerProxy, TIMEOUT, failure, open};
+use super::{BUS, ManagerProxy, TIMEOUT, failure, open_bus};
 use futures::{Stream, StreamExt as _};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -45,8 +45,7 @@ impl Logind {
     }
 
     async fn at(bus: &Path, config: PathBuf) -> io::Result<Self> {
-        let connection =
-            tokio::time::timeout(TIMEOUT, open(bus, |builder| builder)).await?.map_err(failure)?;
+        let connection = tokio::time::timeout(TIMEOUT, open_bus(bus)).await?.map_err(failure)?;
         let login = LoginProxy::builder(&connection).cache_properties(CacheProperties::No).build().await;
         Ok(Self { login: login.map_err(failure)?, config })
     }

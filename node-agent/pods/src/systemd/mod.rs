@@ -3,6 +3,7 @@
 //! Each operation uses its own connection and waits until systemd has completed the job. May block for seconds.
 
 pub(crate) mod logind;
+mod private_socket;
 #[cfg(test)]
 mod tests;
 
@@ -64,11 +65,15 @@ impl Systemd {
     }
 
     async fn connect(&self) -> io::Result<Connection> {
-        let first = match open(&self.private_socket, Builder::p2p).await {
+        let private = async {
+            let stream = private_socket::connect(&self.private_socket).await?;
+            Builder::unix_stream(stream).p2p().method_timeout(TIMEOUT).build().await
+        };
+        let first = match private.await {
             Ok(connection) => return Ok(connection),
             Err(error) => error,
         };
-        open(&self.bus, |builder| builder).await.map_err(|second| {
+        open_bus(&self.bus).await.map_err(|second| {
             let (private, bus) = (self.private_socket.display(), self.bus.display());
             io::Error::other(format!("cannot connect to systemd at {private} ({first}) or {bus} ({second})"))
         })
@@ -136,8 +141,8 @@ impl Systemd {
     }
 }
 
-async fn open(socket: &Path, adjust: fn(Builder<'static>) -> Builder<'static>) -> zbus::Result<Connection> {
-    adjust(Builder::unix_stream(UnixStream::connect(socket)?)).method_timeout(TIMEOUT).build().await
+async fn open_bus(socket: &Path) -> zbus::Result<Connection> {
+    Builder::unix_stream(UnixStream::connect(socket)?).method_timeout(TIMEOUT).build().await
 }
 
 async fn set(manager: &ManagerProxy<'_>, slice: &str, properties: &[Property]) -> zbus::Result<()> {
