@@ -42,6 +42,8 @@ enum Position {
     Unknown,
     /// It belongs to none, and passes always.
     Exempt,
+    /// It is a later fragment without a first one. A pod with policies may get it, but not send it.
+    Fragment,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -271,6 +273,9 @@ impl Model {
     fn check(&mut self, pod: usize, is_sender: bool, probe: &Probe) -> bool {
         let [ingress, egress] = &self.rules.pods[pod];
         let is_isolated = ingress.is_some() || egress.is_some();
+        if probe.position == Position::Fragment {
+            return !(is_isolated && is_sender);
+        }
         if !is_isolated || probe.src.0 == probe.dst.0 || probe.position == Position::Exempt {
             return true;
         }
@@ -371,7 +376,7 @@ fn packet(r: &mut Random, p: &Plan, (client, server): (End, End)) -> (Option<usi
         80..86 => ((id, id), Position::First, Packet::ping(ip, id)),
         86..92 => ((id, id), Position::Unknown, Packet::pong(ip, id)),
         92..95 => ((0, 0), Position::Unknown, Packet::other(ip, GRE)),
-        95..97 => ((0, 0), Position::Exempt, Packet::fragment(Ip { frag: 3, ..ip }, TCP)),
+        95..97 => ((0, 0), Position::Fragment, Packet::fragment(Ip { frag: 3, ..ip }, TCP)),
         _ => {
             let about = Packet::udp(Ip::new(dst, src), dport, sport, true);
             ((0, 0), Position::Exempt, Packet::icmp_error(ip, IcmpError::PortClosed, &about))
