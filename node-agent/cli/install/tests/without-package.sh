@@ -372,9 +372,9 @@ END
     [ "$(ls -A /var/lib/skep)" = snapshots ]
     cp -a /run/kept/backup.key /etc/skep/
     # This attempt ends after it has written the store.
-    mkdir /var/lib/skep/restored.json.new
+    mkdir /var/lib/skep/restored.json
     refused 'cannot write' "${restore[@]}"
-    rmdir /var/lib/skep/restored.json.new
+    rmdir /var/lib/skep/restored.json
     "${restore[@]}" >/run/restore.log 2>&1 || { tail -n 30 /run/*.log && exit 1; }
     grep 'the data of the claim shop/data is not in' /run/restore.log
     ! grep 'status of pods is not ready' /run/restore.log || exit 1
