@@ -12,6 +12,8 @@ use std::time::{Duration, Instant};
 
 /// Routing protocol number of the node agent's routes.
 const PROTOCOL: &str = "83";
+/// The cgroup of all pods, without and with systemd.
+pub(super) const POD_CGROUPS: [&str; 2] = ["kubepods", "kubepods.slice"];
 
 /// Removes everything. Cgroups of pods are Skep's only if this machine was its node.
 pub(super) fn remove(paths: &Paths, was_node: bool, leftovers: &mut Leftovers) {
@@ -48,7 +50,7 @@ pub(super) fn remove(paths: &Paths, was_node: bool, leftovers: &mut Leftovers) {
     // This exists if systemd manages the cgroups of pods.
     let _ = output(paths, "systemctl", &["stop", "kubepods.slice"]);
     let roots = mounts::points(paths).into_iter().filter(|at| at.starts_with(paths.at("/sys/fs/cgroup")));
-    let pods = roots.flat_map(|root| [root.join("kubepods"), root.join("kubepods.slice")]);
+    let pods = roots.flat_map(|root| POD_CGROUPS.map(|name| root.join(name)));
     for cgroup in pods.filter(|cgroup| cgroup.is_dir()) {
         if !until(Duration::from_secs(10), || remove_cgroup(&cgroup)) {
             leftovers.add(format!("the cgroup {}", cgroup.display()));

@@ -1,6 +1,7 @@
 //! Ends the processes of pods: containerd's shims and their descendants, which outlive containerd.
 
 use super::Leftovers;
+use super::kernel::POD_CGROUPS;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use skep_configuration::Paths;
@@ -77,7 +78,17 @@ fn await_end(paths: &Paths, processes: &[Process], limit: Duration) -> Vec<Proce
         if left.is_empty() || Instant::now() >= end {
             return left;
         }
+        thaw_pods(paths);
         std::thread::sleep(Duration::from_millis(50));
+    }
+}
+
+/// With cgroup v1, a frozen process does not even end on SIGKILL. runc freezes a container while it sets the limits, and may end meanwhile.
+fn thaw_pods(paths: &Paths) {
+    let mut cgroups = Vec::from(POD_CGROUPS.map(|name| paths.at("/sys/fs/cgroup/freezer").join(name)));
+    while let Some(cgroup) = cgroups.pop() {
+        let _ = std::fs::write(cgroup.join("freezer.state"), "THAWED");
+        cgroups.extend(entries::paths(&cgroup).filter(|entry| entry.is_dir()));
     }
 }
 
@@ -137,6 +148,21 @@ mod tests {
         let line = "42 (a) S (b) S 7 42 42 0 -1 4194560 1 2 3 4 50 60 0 0 20 0 1 0 12345 1 2";
         assert_eq!(parse(line), Some((7, 12345)));
         assert_eq!((parse(&line.replace(") S 7", ") Z 7")), parse("nonsense")), (None, None));
+    }
+
+    #[test]
+    fn only_the_cgroups_of_pods_are_thawed() {
+        let root = tempfile::tempdir().unwrap();
+        let paths = Paths::below(root.path());
+        let states =
+            ["kubepods/pod/container", "kubepods.slice/container.scope", "docker/paused"].map(|name| {
+                let cgroup = paths.at("/sys/fs/cgroup/freezer").join(name);
+                std::fs::create_dir_all(&cgroup).unwrap();
+                std::fs::write(cgroup.join("freezer.state"), "FROZEN").unwrap();
+                cgroup.join("freezer.state")
+            });
+        thaw_pods(&paths);
+        assert_eq!(states.map(|file| std::fs::read_to_string(file).unwrap()), ["THAWED", "THAWED", "FROZEN"]);
     }
 
     #[test]
