@@ -46,6 +46,9 @@ pub struct IssuedToken {
     pub life: SignedDuration,
 }
 
+/// The values of a ConfigMap or Secret by their keys.
+pub type Data = BTreeMap<String, Vec<u8>>;
+
 /// A ConfigMap or Secret: whether it is a Secret, namespace and name.
 type CacheKey = (bool, String, String);
 type Cache = HashMap<CacheKey, Cached>;
@@ -176,14 +179,29 @@ impl Api {
         }
     }
 
-    /// The data of a ConfigMap or Secret; `None` if it does not exist. Recent responses are reused, and older ones while the API server
-    /// does not answer.
-    pub async fn data(
+    /// All data of a ConfigMap or Secret; `None` if it does not exist.
+    pub async fn data(&self, kind: ObjectKind, namespace: &str, name: &str) -> Result<Option<Data>, Status> {
+        self.contents(kind, namespace, name).await?.map(|contents| all_data(kind, &contents)).transpose()
+    }
+
+    /// As [`Self::data`], for environment variables. As with the kubelet, they never come from `binaryData`.
+    pub async fn variables(
         &self,
         kind: ObjectKind,
         namespace: &str,
         name: &str,
-    ) -> Result<Option<BTreeMap<String, Vec<u8>>>, Status> {
+    ) -> Result<Option<Data>, Status> {
+        self.contents(kind, namespace, name).await?.map(|contents| field_data(kind, &contents)).transpose()
+    }
+
+    /// Reuses recent responses, and older ones while the API server does not answer. A Secret is read as a ConfigMap, since its `data`
+    /// has the same form.
+    async fn contents(
+        &self,
+        kind: ObjectKind,
+        namespace: &str,
+        name: &str,
+    ) -> Result<Option<ConfigMap>, Status> {
         let key = (kind == ObjectKind::Secret, namespace.to_owned(), name.to_owned());
         let cached = self.cache.lock().get(&key).cloned();
         let object = match cached {
@@ -204,7 +222,7 @@ impl Api {
                 }
             }
         };
-        object.map(|o| decode_data(kind, &ConfigMap::decode(&o))).transpose()
+        Ok(object.map(|o| ConfigMap::decode(&o)))
     }
 
     /// Has the ConfigMaps and Secrets of a pod read again before they are used next, if the API server answers.
@@ -376,18 +394,21 @@ fn retain_used(cache: &mut Cache, used: &HashSet<CacheKey>, now: Instant) {
     cache.retain(|key, cached| used.contains(key) || now.duration_since(cached.at) < CACHE_TTL);
 }
 
-/// A Secret is read as a ConfigMap, since its `data` has the same form.
-fn decode_data(kind: ObjectKind, contents: &ConfigMap) -> Result<BTreeMap<String, Vec<u8>>, Status> {
-    use base64::Engine;
-    let mut out = BTreeMap::new();
-    let decode = |s: &str| base64::engine::general_purpose::STANDARD.decode(s).map_err(Status::internal);
-    for (k, s) in contents.data.iter() {
-        out.insert(k.to_owned(), if kind == ObjectKind::Secret { decode(s)? } else { s.as_bytes().to_vec() });
+fn from_base64(text: &str) -> Result<Vec<u8>, Status> {
+    base64::Engine::decode(&base64::engine::general_purpose::STANDARD, text).map_err(Status::internal)
+}
+
+fn field_data(kind: ObjectKind, contents: &ConfigMap) -> Result<Data, Status> {
+    let decode = |text: &str| if kind == ObjectKind::Secret { from_base64(text) } else { Ok(text.into()) };
+    contents.data.iter().map(|(key, text)| Ok((key.to_owned(), decode(text)?))).collect()
+}
+
+fn all_data(kind: ObjectKind, contents: &ConfigMap) -> Result<Data, Status> {
+    let mut all = field_data(kind, contents)?;
+    for (key, text) in contents.binary_data.iter() {
+        all.insert(key.to_owned(), from_base64(text)?);
     }
-    for (k, s) in contents.binary_data.iter() {
-        out.insert(k.to_owned(), decode(s)?);
-    }
-    Ok(out)
+    Ok(all)
 }
 
 /// Lists in a pod status with merge keys; other lists are replaced as a whole.
@@ -521,5 +542,14 @@ mod tests {
         let new = json!({"resources": {"requests": {"cpu": "2"}}});
         let expected = json!({"resources": {"limits": null, "requests": {"cpu": "2", "memory": null}}});
         assert_eq!(difference(&old, &new), Some(expected), "removed amounts");
+    }
+
+    #[test]
+    fn binary_data_gives_files_but_no_variables() {
+        let tree = json!({"data": {"MODE": "fast"}, "binaryData": {"store": "/u0="}});
+        let contents = <ConfigMap as skep_views::FromTree>::from_tree(&tree);
+        let (text, binary) = (("MODE".into(), b"fast".into()), ("store".into(), vec![0xfe, 0xed]));
+        assert_eq!(field_data(ObjectKind::ConfigMap, &contents).unwrap(), Data::from([text.clone()]));
+        assert_eq!(all_data(ObjectKind::ConfigMap, &contents).unwrap(), Data::from([text, binary]));
     }
 }

@@ -153,7 +153,7 @@ impl Context {
         }
         objects.dedup();
         for (kind, name) in objects {
-            let data = self.api.data(kind, ns, name).await;
+            let data = self.api.variables(kind, ns, name).await;
             let data =
                 data.map_err(|e| SourceError { is_outage: e.code >= 500, message: e.message.clone() })?;
             if let Some(d) = data {
