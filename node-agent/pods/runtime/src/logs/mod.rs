@@ -192,7 +192,7 @@ async fn send_file(
             if wanted && recent {
                 let before = out.len();
                 if o.timestamps && begins {
-                    out.extend_from_slice(time.as_bytes());
+                    write_time(&mut out, time);
                     out.extend_from_slice(b" ");
                 }
                 out.extend_from_slice(text);
@@ -214,6 +214,16 @@ async fn send_file(
         if out.len() > 16 << 10 && tx.send(out.split().freeze()).await.is_err() {
             return Ok(false);
         }
+    }
+}
+
+/// Writes a time with nine digits after the point, as the kubelet does, so that merged logs can be sorted. Runtimes omit final zeros.
+fn write_time(out: &mut BytesMut, time: &str) {
+    let (seconds, rest) = time.split_at_checked("2006-01-02T15:04:05".len()).unwrap_or((time, ""));
+    let rest = rest.trim_start_matches('.');
+    let (digits, zone) = rest.split_at(rest.bytes().take_while(u8::is_ascii_digit).count());
+    for part in [seconds, ".", digits, "000000000".get(digits.len()..).unwrap_or_default(), zone] {
+        out.extend_from_slice(part.as_bytes());
     }
 }
 
@@ -317,9 +327,13 @@ mod tests {
         let since = Some("2026-01-01T00:00:02Z".parse().unwrap());
         assert_eq!(read(TEXT, Options { since, ..Options::default() }).await, "three\n");
         let o = Options { timestamps: true, tail: Some(1), ..Options::default() };
-        assert_eq!(read(TEXT, o).await, "2026-01-01T00:00:02Z three\n");
-        let o = Options { timestamps: true, limit: Some(30), ..Options::default() };
-        assert_eq!(read(TEXT, o).await, "2026-01-01T00:00:00Z half\n2026", "one time for a divided line");
+        assert_eq!(read(TEXT, o).await, "2026-01-01T00:00:02.000000000Z three\n");
+        let o = Options { timestamps: true, limit: Some(40), ..Options::default() };
+        assert_eq!(
+            read(TEXT, o).await,
+            "2026-01-01T00:00:00.000000000Z half\n2026",
+            "one time for a divided line"
+        );
         let o = Options { stream: Some("Stderr".into()), ..Options::default() };
         assert_eq!(read(TEXT, o).await, "two\n");
     }
@@ -336,6 +350,20 @@ mod tests {
             file.set_modified((since + SignedDuration::from_secs(seconds)).into()).unwrap();
             let o = Options { since: Some(since), ..Options::default() };
             assert_eq!(read_log(log.clone(), o).await, expected);
+        }
+    }
+
+    #[test]
+    fn times_have_nine_digits_and_keep_their_zone() {
+        for (written, shown) in [
+            ("Z", ".000000000Z"),
+            (".05Z", ".050000000Z"),
+            ("-07:00", ".000000000-07:00"),
+            (".123456789+02:00", ".123456789+02:00"),
+        ] {
+            let mut out = BytesMut::new();
+            write_time(&mut out, &format!("2026-01-01T00:00:02{written}"));
+            assert_eq!(out, format!("2026-01-01T00:00:02{shown}").as_bytes());
         }
     }
 }
