@@ -19,6 +19,15 @@ pub struct File {
 /// Files by relative path.
 pub type Payload = BTreeMap<String, File>;
 
+/// Removes `.` and needless slashes from all paths. The API accepts both.
+pub fn clean_paths(payload: Payload) -> Payload {
+    let clean = |path: &str| {
+        let parts: PathBuf = Path::new(path).components().filter(|part| *part != Component::CurDir).collect();
+        parts.to_string_lossy().into_owned()
+    };
+    payload.into_iter().map(|(path, file)| (clean(&path), file)).collect()
+}
+
 /// Whether a path can be projected: relative, and without `..`.
 pub fn valid_path(p: &str) -> bool {
     !p.is_empty()
@@ -146,5 +155,19 @@ mod tests {
             assert!(!valid_path(p), "{p}");
         }
         assert!(valid_path("a/b..c"));
+    }
+
+    #[test]
+    fn dots_and_needless_slashes_are_removed_from_paths() {
+        let cleaned = |path: &str| clean_paths(Payload::from([(path.into(), file("1"))]));
+        for path in ["./d/a", "d/./a", "d//a", "d/a/", "././d/a/."] {
+            let dir = tempfile::tempdir().unwrap();
+            assert!(write(dir.path(), &cleaned(path), None).unwrap(), "{path}");
+            assert_eq!(std::fs::read_to_string(dir.path().join("d/a")).unwrap(), "1", "{path}");
+            assert!(!write(dir.path(), &cleaned(path), None).unwrap(), "{path}");
+        }
+        for path in [".", "./../x", "/x", "./..data"] {
+            assert!(!cleaned(path).keys().any(|path| valid_path(path)), "{path}");
+        }
     }
 }

@@ -1,7 +1,7 @@
 //! Contents of volumes from the API: ConfigMaps, Secrets, fields of the pod, tokens of its service account, and certificates.
 
 use super::Volumes;
-use super::atomic::{File, Payload};
+use super::atomic::{File, Payload, clean_paths};
 use super::certificates::Projection;
 use futures::future::join_all;
 use jiff::{SignedDuration, Timestamp};
@@ -87,10 +87,10 @@ impl Volumes {
             }
             // Most of them ask the API server.
             for files in join_all(sources).await {
-                out.extend(files?);
+                out.extend(clean_paths(files?));
             }
         }
-        Ok(out)
+        Ok(clean_paths(out))
     }
 
     /// The files of a part of a projected volume.
