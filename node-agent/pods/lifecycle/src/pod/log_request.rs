@@ -31,6 +31,10 @@ pub fn instance<'a>(
     }
     let found = observed.containers.iter().find(|c| c.name == name && c.started_at > 0);
     found.ok_or_else(|| {
+        let mut states = status.into_iter().flat_map(|s| s.state.iter().chain(&s.last_state));
+        if states.any(|state| state.terminated.is_some()) {
+            return format!("container {name:?} in pod {pod_name:?} is terminated");
+        }
         let reason = status.and_then(|s| s.state.as_ref()?.waiting.as_ref()?.reason.as_deref());
         let why = match reason.unwrap_or("ContainerCreating") {
             "ErrImagePull" => "image can't be pulled",

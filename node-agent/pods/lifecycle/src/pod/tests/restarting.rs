@@ -133,6 +133,12 @@ fn previous_log_is_that_of_the_last_termination() {
     world.put("c", 2, State::Running, 0);
     world.step();
     assert_eq!(logs(&world), ["c2", "c1"]);
+
+    let mut world = World::with_sandbox(json!({"restartPolicy": "Never"}));
+    world.put("c", 0, State::Exited, 137);
+    world.step();
+    world.observed.containers.clear();
+    assert_eq!(logs(&world), [r#"container "c" in pod "p" is terminated"#, none], "after an eviction");
 }
 
 #[test]
