@@ -2,11 +2,15 @@
 
 use bytes::{Bytes, BytesMut};
 use http::header::{ACCEPT, CONNECTION, HOST, LOCATION, USER_AGENT};
+use http::{HeaderValue, Request};
 use http_body_util::{BodyExt, Empty};
-use hyper_util::rt::TokioIo;
+use hyper::body::Incoming;
+use hyper::client::conn::{http1, http2};
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use k8s_openapi::api::core::v1::HTTPHeader;
 use skep_base::url_path;
 use std::fmt::{Display, Formatter};
+use std::sync::Arc;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
@@ -14,6 +18,8 @@ use tokio::net::TcpStream;
 const REQUESTS: usize = 10;
 /// Maximum number of bytes read of a body.
 const BODY: usize = 10 << 10;
+/// Maximum number of headers in a response.
+const HEADERS: usize = 1000;
 
 /// Error of a request with TLS to a server without.
 pub(super) const NO_TLS: &str = "http: server gave HTTP response to HTTPS client";
@@ -99,13 +105,21 @@ async fn once(url: &Url, headers: &[HTTPHeader], with_host: bool, agent: &str) -
         .map_err(|e| format!("dial tcp {}: {e}", host_and_port(&url.host, url.port)))?;
     // Reset instead of TIME_WAIT: probes must not exhaust the port range.
     let _ = stream.set_zero_linger();
+    let request = request(url, headers, with_host, agent).map_err(|e| e.to_string())?;
     if !url.https {
-        return exchange(stream, url, headers, with_host, agent).await;
+        return by_http1(stream, request).await.map_err(|e| e.to_string());
     }
-    let config = skep_tls::unverified().map_err(|e| e.to_string())?;
+    let mut config = Arc::unwrap_or_clone(skep_tls::unverified().map_err(|e| e.to_string())?);
+    config.alpn_protocols = vec![b"h2".into(), b"http/1.1".into()];
     let name = rustls_pki_types::ServerName::try_from(url.host.clone()).map_err(|e| e.to_string())?;
-    let stream = tokio_rustls::TlsConnector::from(config).connect(name, stream).await;
-    exchange(stream.map_err(|e| tls_error(&e))?, url, headers, with_host, agent).await
+    let stream = tokio_rustls::TlsConnector::from(Arc::new(config)).connect(name, stream).await;
+    let stream = stream.map_err(|e| tls_error(&e))?;
+    let response = if stream.get_ref().1.alpn_protocol() == Some(b"h2") {
+        by_http2(stream, with_authority(request).map_err(|e| e.to_string())?).await
+    } else {
+        by_http1(stream, request).await
+    };
+    response.map_err(|e| e.to_string())
 }
 
 fn tls_error(error: &std::io::Error) -> String {
@@ -116,19 +130,13 @@ fn tls_error(error: &std::io::Error) -> String {
     }
 }
 
-async fn exchange(
-    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+fn request(
     url: &Url,
     headers: &[HTTPHeader],
     with_host: bool,
     agent: &str,
-) -> Result<Response, String> {
-    let (mut sender, connection) =
-        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(|e| e.to_string())?;
-    let task = tokio::spawn(async move {
-        let _ = connection.await;
-    });
-    let mut request = http::Request::builder().method("GET").uri(&url.path);
+) -> http::Result<Request<Empty<Bytes>>> {
+    let mut request = Request::builder().method("GET").uri(&url.path);
     let own: Vec<&HTTPHeader> =
         headers.iter().filter(|h| with_host || !h.name.eq_ignore_ascii_case("host")).collect();
     let host = host_and_port(&url.host, url.port);
@@ -145,24 +153,58 @@ async fn exchange(
     for header in own.into_iter().filter(|h| !is_removed(h)) {
         request = request.header(header.name.as_str(), header.value.as_str());
     }
-    let request =
-        request.header(CONNECTION, "close").body(Empty::<Bytes>::new()).map_err(|e| e.to_string())?;
-    let answer = sender.send_request(request).await.map_err(|e| e.to_string());
-    let out = match answer {
-        Ok(answer) => {
-            let status = answer.status().as_u16();
-            let location = answer.headers().get(LOCATION).and_then(|value| value.to_str().ok());
-            let location = location.filter(|_| matches!(status, 301 | 302 | 303 | 307 | 308));
-            let location = location.map(str::to_owned);
-            Ok(Response { status, location, body: beginning(answer.into_body()).await })
-        }
-        Err(error) => Err(error),
-    };
-    task.abort();
-    out
+    request.body(Empty::new())
 }
 
-async fn beginning(mut body: hyper::body::Incoming) -> String {
+/// Moves the host from its header into the URL, where HTTP/2 has it.
+fn with_authority(mut request: Request<Empty<Bytes>>) -> http::Result<Request<Empty<Bytes>>> {
+    let host = request.headers_mut().remove(HOST);
+    let url =
+        http::Uri::builder().scheme("https").authority(host.as_ref().map_or(&[][..], HeaderValue::as_bytes));
+    *request.uri_mut() = url.path_and_query(request.uri().to_string()).build()?;
+    Ok(request)
+}
+
+/// Writes the names of headers as Go does, since simple servers mind their case, and reads the responses that Go reads.
+async fn by_http1(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    mut request: Request<Empty<Bytes>>,
+) -> hyper::Result<Response> {
+    let (mut sender, connection) = http1::Builder::new()
+        .title_case_headers(true)
+        .allow_obsolete_multiline_headers_in_responses(true)
+        .allow_spaces_after_header_name_in_responses(true)
+        .ignore_invalid_headers_in_responses(true)
+        .max_headers(HEADERS)
+        .handshake(TokioIo::new(stream))
+        .await?;
+    request.headers_mut().append(CONNECTION, HeaderValue::from_static("close"));
+    exchange(connection, sender.send_request(request)).await
+}
+
+async fn by_http2(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    request: Request<Empty<Bytes>>,
+) -> hyper::Result<Response> {
+    let (mut sender, connection) = http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await?;
+    exchange(connection, sender.send_request(request)).await
+}
+
+/// Runs a connection until the response is read.
+async fn exchange(
+    connection: impl Future<Output = hyper::Result<()>> + Send + 'static,
+    response: impl Future<Output = hyper::Result<http::Response<Incoming>>>,
+) -> hyper::Result<Response> {
+    let mut tasks = tokio::task::JoinSet::new();
+    tasks.spawn(connection);
+    let response = response.await?;
+    let status = response.status().as_u16();
+    let location = response.headers().get(LOCATION).and_then(|value| value.to_str().ok());
+    let location = location.filter(|_| matches!(status, 301 | 302 | 303 | 307 | 308)).map(str::to_owned);
+    Ok(Response { status, location, body: beginning(response.into_body()).await })
+}
+
+async fn beginning(mut body: Incoming) -> String {
     let mut read = BytesMut::new();
     while read.len() < BODY
         && let Some(Ok(frame)) = body.frame().await

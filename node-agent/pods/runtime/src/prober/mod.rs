@@ -445,7 +445,7 @@ mod tests {
                 match request.split(' ').nth(1) {
                     Some("/") if host == "app" => redirect("/relative"),
                     Some("/relative") if host == "app" => {
-                        let own = request.lines().find_map(|l| l.strip_prefix("x-port: ")).unwrap();
+                        let own = request.lines().find_map(|l| l.strip_prefix("X-Port: ")).unwrap();
                         redirect(&format!("http://127.0.0.1:{own}/absolute"))
                     }
                     Some("/absolute") if host.starts_with("127.0.0.1:") => status(200),
@@ -470,21 +470,59 @@ mod tests {
          azcvjMCLVNbbzSFod8FOjV0cj+9liMpAwp6PrqxBM4m52PqewAA0M58e7OpVGpmpq/nr9pJ5u7ucJ1RsMH/H",
     );
 
-    #[tokio::test]
-    async fn x509_version_1_certificate_is_accepted() {
+    fn tls_server(version: &'static rustls::SupportedProtocolVersion) -> rustls::ServerConfig {
         use base64::{Engine, engine::general_purpose::STANDARD};
         let [certificate, key] = [VERSION_1.0, VERSION_1.1].map(|text| STANDARD.decode(text).unwrap());
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let key = provider.key_provider.load_private_key(key.try_into().unwrap()).unwrap();
         let pair = rustls::sign::CertifiedKey::new(vec![certificate.into()], key);
+        rustls::ServerConfig::builder_with_provider(provider)
+            .with_protocol_versions(&[version])
+            .unwrap()
+            .with_no_client_auth()
+            .with_cert_resolver(Arc::new(rustls::sign::SingleCertAndKey::from(pair)))
+    }
+
+    #[tokio::test]
+    async fn x509_version_1_certificate_is_accepted() {
         for version in [&rustls::version::TLS12, &rustls::version::TLS13] {
-            let config = rustls::ServerConfig::builder_with_provider(provider.clone())
-                .with_protocol_versions(&[version])
-                .unwrap()
-                .with_no_client_auth()
-                .with_cert_resolver(Arc::new(rustls::sign::SingleCertAndKey::from(pair.clone())));
-            let port = serve(|_| status(200), Some(Arc::new(config).into())).await;
+            let port = serve(|_| status(200), Some(Arc::new(tls_server(version)).into())).await;
             assert_eq!(probe_http(port, json!({"scheme": "HTTPS"})).await, ok());
+        }
+    }
+
+    #[tokio::test]
+    async fn server_with_only_http2_is_probed() {
+        use hyper_util::rt::{TokioExecutor, TokioIo};
+        let mut config = tls_server(&rustls::version::TLS13);
+        config.alpn_protocols = vec![b"h2".into()];
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let port = listener.local_addr().unwrap().port();
+        tokio::spawn(async move {
+            let tls = tokio_rustls::TlsAcceptor::from(Arc::new(config));
+            let stream = tls.accept(listener.accept().await.unwrap().0).await.unwrap();
+            let answer = hyper::service::service_fn(|request: ::http::Request<_>| async move {
+                let code = if request.uri() == "https://app/ready?a=b" { 200 } else { 404 };
+                ::http::Response::builder().status(code).body(String::new())
+            });
+            let server = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
+            server.serve_connection(TokioIo::new(stream), answer).await
+        });
+        let headers = json!([{"name": "Host", "value": "app"}]);
+        let action = json!({"scheme": "HTTPS", "path": "/ready?a=b", "httpHeaders": headers});
+        assert_eq!(probe_http(port, action).await, ok());
+    }
+
+    #[tokio::test]
+    async fn simple_servers_get_capitals_and_may_send_what_go_reads() {
+        let many = "Set-Cookie: a=b\r\n".repeat(120);
+        for headers in ["", "X-List: a,\r\n b\r\n", "X-Name : a\r\n", "Server Name: a\r\n", &many] {
+            let response = format!("HTTP/1.1 200 OK\r\n{headers}Content-Length: 0\r\n\r\n");
+            let answer = move |request: &str| {
+                let has_capitals = request.contains("\nHost: ") && request.contains("\nUser-Agent: ");
+                if has_capitals { response.clone() } else { status(400) }
+            };
+            assert_eq!(probe_http(serve(answer, None).await, json!({})).await, ok(), "{headers}");
         }
     }
 }
