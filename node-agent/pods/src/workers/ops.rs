@@ -79,11 +79,31 @@ async fn make_cgroup(cx: &Context, pod: &Pod, spec: &PodSpec) -> io::Result<()> 
     .await
 }
 
-/// Creates volumes, cgroup and sandbox.
-pub async fn make_sandbox(cx: Context, pod: Arc<Pod>, attempt: u32, changed: bool) -> OpResult {
+/// Stops sandboxes, and removes their networks. Returns whether that has succeeded.
+pub async fn stop_sandboxes(cx: &Context, pod: &Pod, ids: &[String]) -> bool {
+    for id in ids {
+        if let Err(e) = cx.rt.stop_sandbox(id).await {
+            cx.api.warning(pod, None, "FailedKillPod", format!("error killing pod: {}", e.message));
+            return false;
+        }
+    }
+    true
+}
+
+/// Creates volumes, cgroup and sandbox, after the `abandoned` sandboxes have lost their networks.
+pub async fn make_sandbox(
+    cx: Context,
+    pod: Arc<Pod>,
+    attempt: u32,
+    changed: bool,
+    abandoned: Vec<String>,
+) -> OpResult {
     let PodId { namespace: ns, name, uid } = id(&pod);
     if changed {
         cx.api.normal(&pod, None, "SandboxChanged", "Pod sandbox changed, it will be killed and re-created.");
+    }
+    if !stop_sandboxes(&cx, &pod, &abandoned).await {
+        return OpResult::SandboxFailed;
     }
     let Some(spec) = pod.spec.as_ref() else { return OpResult::SandboxFailed };
     if let Err(why) = cx.device_claims.prepare(&pod).await {
@@ -531,8 +551,12 @@ pub async fn resize(cx: Context, pod: Arc<Pod>, observed: Arc<ObservedPod>) -> O
     OpResult::Succeeded
 }
 
-/// Releases the devices of a terminated pod, and removes its volumes, users and cgroup; logs and exited containers are kept.
-pub async fn finish(cx: Context, pod: Arc<Pod>) -> OpResult {
+/// Releases the devices of a terminated pod, and removes its volumes, users and cgroup, and the networks of its `abandoned` sandboxes.
+/// Logs and exited containers are kept.
+pub async fn finish(cx: Context, pod: Arc<Pod>, abandoned: Vec<String>) -> OpResult {
+    if !stop_sandboxes(&cx, &pod, &abandoned).await {
+        return OpResult::Retry;
+    }
     let uid = id(&pod).uid;
     if let Err(why) = cx.device_claims.unprepare(uid).await {
         let m = format!("error killing pod: cannot release its dynamic resources: {why}");

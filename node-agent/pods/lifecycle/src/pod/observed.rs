@@ -114,6 +114,11 @@ impl ObservedPod {
         self.containers.iter().any(|c| matches!(c.state, State::Running | State::Unknown))
     }
 
+    /// Ids of sandboxes that have ended, but may still have their network: the pause process died, or their stop was interrupted.
+    pub fn abandoned_sandboxes(&self) -> Vec<String> {
+        self.sandboxes.iter().filter(|s| !s.ready && !s.ips.is_empty()).map(|s| s.id.clone()).collect()
+    }
+
     /// Whether any sandbox is ready.
     pub fn any_sandbox_ready(&self) -> bool {
         self.sandboxes.iter().any(|s| s.ready)

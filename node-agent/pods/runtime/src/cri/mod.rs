@@ -242,8 +242,9 @@ impl Runtime {
         let mut out = ObservedPod::default();
         for s in &listed.0 {
             let ready = s.state == i32::from(cri::PodSandboxState::SandboxReady);
+            // One that has ended loses its addresses later.
             if let Some(b) =
-                before.sandboxes.iter().find(|b| b.id == s.id && b.ready == ready && !b.ips.is_empty())
+                before.sandboxes.iter().find(|b| b.id == s.id && b.ready && ready && !b.ips.is_empty())
             {
                 out.sandboxes.push(b.clone());
                 continue;

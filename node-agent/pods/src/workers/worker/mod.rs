@@ -574,7 +574,8 @@ impl Worker {
         match a {
             Action::MakeSandbox { attempt, changed } => {
                 self.count_start(false);
-                self.spawn(Op::Sandbox, ops::make_sandbox(cx, pod, attempt, changed));
+                let abandoned = self.observed.abandoned_sandboxes();
+                self.spawn(Op::Sandbox, ops::make_sandbox(cx, pod, attempt, changed, abandoned));
             }
             Action::Start { name, attempt, sandbox } => {
                 let guard = Arc::new(StartGuard::default());
@@ -641,22 +642,18 @@ impl Worker {
             }
             Action::Resize => self.spawn(Op::Resize, ops::resize(cx, pod, self.observed.clone())),
             Action::StopSandbox { id } => {
-                let sandbox = id.clone();
-                self.spawn(Op::StopSandbox(id), async move {
-                    match cx.rt.stop_sandbox(&sandbox).await {
-                        Ok(()) => OpResult::Succeeded,
-                        Err(e) => {
-                            let m = format!("error killing pod: {}", e.message);
-                            cx.api.warning(&pod, None, "FailedKillPod", m);
-                            OpResult::Retry
-                        }
+                self.spawn(Op::StopSandbox(id.clone()), async move {
+                    if ops::stop_sandboxes(&cx, &pod, &[id]).await {
+                        OpResult::Succeeded
+                    } else {
+                        OpResult::Retry
                     }
                 });
             }
             Action::Finish => {
                 if self.finish_again_at.is_none_or(|t| now >= t) {
                     self.finish_again_at = None;
-                    self.spawn(Op::Finish, ops::finish(cx, pod));
+                    self.spawn(Op::Finish, ops::finish(cx, pod, self.observed.abandoned_sandboxes()));
                 }
             }
             Action::Delete => {

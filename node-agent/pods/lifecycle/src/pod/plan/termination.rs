@@ -63,7 +63,7 @@ impl Planner<'_> {
         for s in observed.sandboxes.iter().filter(|s| s.ready) {
             self.stop_sandbox(&s.id);
         }
-        !observed.any_sandbox_ready()
+        !observed.any_sandbox_ready() && !state.in_flight.iter().any(|o| matches!(o, Op::StopSandbox(_)))
     }
 
     /// Runs the pre-stop hook of a sidecar whose turn has not come. As in the kubelet, the hooks of all containers run

@@ -95,3 +95,19 @@ fn container_that_is_stopped_with_its_sandbox_has_not_succeeded() {
     world.observed.sandboxes.insert(0, next);
     assert_eq!(starts(&world.step()), ["b1"]);
 }
+
+#[test]
+fn sandbox_that_has_ended_is_abandoned_until_it_has_no_address() {
+    let mut world = World::with_sandbox(json!({"restartPolicy": "Never"}));
+    world.put("c", 0, State::Exited, 0);
+    assert!(world.observed.abandoned_sandboxes().is_empty());
+    world.step();
+    world.observed.sandboxes[0].ready = false;
+    world.state.in_flight.insert(Op::StopSandbox("s0".into()));
+    assert_eq!(world.step().actions, [], "its stop may still remove the network");
+    world.state.in_flight.clear();
+    assert_eq!(world.step().actions, [Action::Finish]);
+    assert_eq!(world.observed.abandoned_sandboxes(), ["s0"]);
+    world.observed.sandboxes[0].ips.clear();
+    assert!(world.observed.abandoned_sandboxes().is_empty());
+}
