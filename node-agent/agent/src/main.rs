@@ -122,6 +122,7 @@ async fn run(flags: Flags, deleted: &Arc<AtomicBool>) -> anyhow::Result<()> {
         if let Some(addresses) = addresses.get() {
             addresses.before_exit().await;
         }
+        skep_pods::workers::start_guard::before_exit().await;
     };
     tokio::select! {
         ended = work => return ended,

@@ -3,7 +3,7 @@
 use crate::cgroup::Cgroups;
 use crate::workers::context::Context;
 use crate::workers::sandboxes;
-use crate::workers::start_guard::StartGuard;
+use crate::workers::start_guard::{StartGuard, delay_exit};
 use crate::workers::static_pods::await_mirror;
 use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::{Container, LifecycleHandler, Pod, PodSpec};
@@ -142,7 +142,10 @@ pub async fn make_sandbox(
         Ok((handler, users)) => {
             let config = sandbox::config(&pod, attempt, &cx.node, users);
             match cx.images.provide_sandbox_image(&config).await {
-                Ok(()) => cx.rt.run_sandbox(config, &handler).await.map_err(|e| e.message),
+                Ok(()) => {
+                    let _call = delay_exit().await;
+                    cx.rt.run_sandbox(config, &handler).await.map_err(|e| e.message)
+                }
                 Err(why) => Err(why),
             }
         }
@@ -292,6 +295,7 @@ pub async fn start(cx: Context, s: Start) -> OpResult {
     }
     let log_dir = std::path::Path::new(&sandbox_config.log_directory).join(&c.name);
     let _ = std::fs::create_dir_all(log_dir);
+    let calls = delay_exit().await;
     if !s.guard.start_creating() {
         return OpResult::Succeeded;
     }
@@ -311,6 +315,7 @@ pub async fn start(cx: Context, s: Start) -> OpResult {
     }
     s.guard.finish_creating();
     skep_pods_runtime::logs::links::create(&cx.node, pod, &c.name, s.attempt, &container_id);
+    drop(calls);
     cx.api.normal(pod, Some(&c.name), "Started", "Container started");
     if let Some(h) = c.lifecycle.as_ref().and_then(|l| l.post_start.as_ref()) {
         let ip = s.ips.first().cloned().unwrap_or_default();

@@ -1,6 +1,24 @@
 //! Cancellation of container starts.
 
 use parking_lot::Mutex;
+use std::time::Duration;
+use tokio::sync::{RwLock, RwLockReadGuard};
+
+/// How long the end of the agent waits for the runtime.
+const LONGEST_WAIT: Duration = Duration::from_secs(10);
+
+/// Locked for reading by each call that the end of the process would interrupt.
+static CALLS: RwLock<()> = RwLock::const_new(());
+
+/// Delays an orderly end of the agent until the guard is dropped. Never returns once that end has begun.
+pub(crate) async fn delay_exit() -> RwLockReadGuard<'static, ()> {
+    CALLS.read().await
+}
+
+/// Lets the runtime complete the sandboxes and containers that it is starting, and lets no further start begin.
+pub async fn before_exit() {
+    std::mem::forget(tokio::time::timeout(LONGEST_WAIT, CALLS.write()).await);
+}
 
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 enum Phase {

@@ -14,6 +14,7 @@ mod final_status;
 pub mod huge_pages;
 pub mod ignored;
 pub mod image_volume;
+pub mod interrupted;
 pub mod log_request;
 pub mod manifest;
 pub mod observed;

@@ -224,6 +224,8 @@ pub struct WorkerState {
     pub steady_times: BTreeMap<Timestamp, Timestamp>,
     /// Crash backoff by container name.
     pub backoff: BTreeMap<String, Backoff>,
+    /// The attempt number of the last start that this agent process has begun, by container name.
+    pub last_starts: BTreeMap<String, u32>,
     /// Start failures by container name.
     pub start_errors: BTreeMap<String, StartError>,
     /// Probe results by container identifier.

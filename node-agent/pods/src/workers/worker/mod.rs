@@ -580,6 +580,7 @@ impl Worker {
             Action::Start { name, attempt, sandbox } => {
                 let guard = Arc::new(StartGuard::default());
                 self.starts.insert(name.clone(), guard.clone());
+                self.state.last_starts.insert(name.clone(), attempt);
                 let number =
                     self.observed.sandboxes.iter().find(|s| s.id == sandbox).map_or(0, |s| s.attempt);
                 let pod_restarts =

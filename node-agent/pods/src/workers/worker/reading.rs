@@ -2,7 +2,8 @@
 
 use super::Worker;
 use skep_base::Backoff;
-use skep_pods_lifecycle::pod::observed::ObservedPod;
+use skep_pods_lifecycle::pod::interrupted::is_interrupted;
+use skep_pods_lifecycle::pod::observed::{ObservedPod, State};
 use skep_pods_lifecycle::pod::sandbox::id;
 use skep_pods_runtime::cri::PodListing;
 use std::sync::Arc;
@@ -45,7 +46,8 @@ impl Worker {
         let nothing = ObservedPod::default();
         let before = if all { &nothing } else { &*self.observed };
         match self.cx.rt.observe(l, before, &self.cx.message_files(&self.pod)).await {
-            Ok(o) => {
+            Ok(mut o) => {
+                self.undo_interrupted_starts(&mut o).await;
                 if let Some(spec) = self.pod.spec.as_ref().filter(|_| self.has_observed) {
                     self.cx.counters.count_exits(spec, &self.observed, &o);
                 }
@@ -53,6 +55,21 @@ impl Worker {
                 self.observed = Arc::new(o);
             }
             Err(e) => tracing::warn!(error = %e, "container runtime is not responding"),
+        }
+    }
+
+    /// Removes containers whose start was interrupted, so that the next one counts as no restart.
+    async fn undo_interrupted_starts(&self, observed: &mut ObservedPod) {
+        let all = observed.containers.iter().filter(|c| is_interrupted(c, &self.pod, observed, &self.state));
+        let ids: Vec<String> = all.map(|c| c.id.clone()).collect();
+        for id in ids {
+            tracing::info!(container = %id, "repeating the interrupted start of a container");
+            if self.cx.rt.remove_container(&id).await.is_ok() {
+                observed.containers.retain(|c| c.id != id);
+            } else if let Some(c) = observed.containers.iter_mut().find(|c| c.id == id) {
+                // The plan starts another instance in place of one that was only created.
+                c.state = State::Created;
+            }
         }
     }
 }

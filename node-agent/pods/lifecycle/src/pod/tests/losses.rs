@@ -111,3 +111,34 @@ fn sandbox_that_has_ended_is_abandoned_until_it_has_no_address() {
     world.observed.sandboxes[0].ips.clear();
     assert!(world.observed.abandoned_sandboxes().is_empty());
 }
+
+#[test]
+fn failed_start_counts_only_as_the_answer_to_a_call_of_this_agent() {
+    let mut world = World::with_sandbox(json!({"restartPolicy": "Never"}));
+    world.put("c", 0, State::Exited, 128);
+    let is_interrupted = |world: &World| {
+        let (c, observed) = (&world.observed.containers[0], &world.observed);
+        crate::pod::interrupted::is_interrupted(c, &world.pod, observed, &world.state)
+    };
+    assert!(!is_interrupted(&world), "it has run");
+    world.observed.containers[0].reason = "StartError".into();
+    world.observed.containers[0].message = "no task".into();
+    assert!(is_interrupted(&world), "an earlier agent process has called");
+
+    world.state.in_flight.insert(Op::Start("c".into()));
+    for (attempt, expected) in [(1, true), (0, false)] {
+        world.state.last_starts.insert("c".into(), attempt);
+        assert_eq!(is_interrupted(&world), expected, "during the start {attempt}");
+    }
+    world.state.in_flight.clear();
+    for (answer, expected) in [("transport error", true), ("rpc error: desc = no task", false)] {
+        let error =
+            StartError { reason: "RunContainerError".into(), message: answer.into(), retry_at: at(10) };
+        world.state.start_errors.insert("c".into(), error);
+        assert_eq!(is_interrupted(&world), expected, "{answer}");
+    }
+
+    assert_eq!(phase(&world.step()), "Failed");
+    world.state = WorkerState::default();
+    assert!(!is_interrupted(&world), "the status has it");
+}
