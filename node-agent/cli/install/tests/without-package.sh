@@ -371,9 +371,13 @@ END
     refused 'another key' "${restore[@]}"
     [ "$(ls -A /var/lib/skep)" = snapshots ]
     cp -a /run/kept/backup.key /etc/skep/
-    # This attempt ends after it has written the store.
-    mkdir /var/lib/skep/restored.json
+    # This attempt ends after it has written the store, because a directory then has the name of its record.
+    cp /usr/local/bin/skep-server /run/real-server
+    printf '#!/bin/sh\n/run/real-server "$@" && mkdir /var/lib/skep/restored.json\n' | install /dev/stdin /run/blocking-server
+    mount --bind /run/blocking-server /usr/local/bin/skep-server
     refused 'cannot write' "${restore[@]}"
+    umount /usr/local/bin/skep-server
+    rm /run/real-server
     rmdir /var/lib/skep/restored.json
     "${restore[@]}" >/run/restore.log 2>&1 || { tail -n 30 /run/*.log && exit 1; }
     grep 'the data of the claim shop/data is not in' /run/restore.log
