@@ -1,15 +1,15 @@
-//! Starts of containers that the runtime has given up because it or the agent ended during the call. It records them like a missing
-//! command, which would fail a pod that has not run.
+//! Finds container starts that were interrupted because the agent or the runtime stopped. containerd records them as ordinary start
+//! errors, which would fail a pod that has never run.
 
 use super::observed::{Container, ObservedPod, Op, State, WorkerState};
-use super::status::container_id;
+use super::status::{container_id, reported_ends};
 use k8s_openapi::api::core::v1::Pod;
 
 /// containerd's reason for a container that it has not started.
 const START_ERROR: &str = "StartError";
 
-/// Whether the start of a container has failed, and the runtime has not given that failure as the answer to the agent's call. If the
-/// failure had another cause, the next start gets that answer.
+/// Whether a container has a start error that this agent process never received as the answer to its call. Such a start is repeated. If
+/// the error is real, the next call returns it.
 pub fn is_interrupted(c: &Container, pod: &Pod, observed: &ObservedPod, state: &WorkerState) -> bool {
     let is_newest = observed.container(&c.name).is_some_and(|newest| newest.id == c.id);
     if c.state != State::Exited || c.reason != START_ERROR || !is_newest || is_reported(c, pod) {
@@ -23,10 +23,5 @@ pub fn is_interrupted(c: &Container, pod: &Pod, observed: &ObservedPod, state: &
 
 /// Whether the pod's status has the end of a container.
 fn is_reported(c: &Container, pod: &Pod) -> bool {
-    let lists = pod.status.iter().flat_map(|status| {
-        [&status.container_statuses, &status.init_container_statuses, &status.ephemeral_container_statuses]
-    });
-    let states = lists.flatten().flatten().flat_map(|status| status.state.iter().chain(&status.last_state));
-    let id = container_id(c);
-    states.filter_map(|state| state.terminated.as_ref()).any(|end| end.container_id.as_ref() == Some(&id))
+    reported_ends(pod, &c.name).any(|end| end.container_id == Some(container_id(c)))
 }

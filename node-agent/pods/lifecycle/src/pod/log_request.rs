@@ -2,15 +2,8 @@
 
 use super::observed::{Container, ObservedPod};
 use super::sandbox::id;
-use super::status::container_id;
-use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
-
-fn status_of<'a>(pod: &'a Pod, name: &str) -> Option<&'a ContainerStatus> {
-    let status = pod.status.as_ref()?;
-    let lists =
-        [&status.container_statuses, &status.init_container_statuses, &status.ephemeral_container_statuses];
-    lists.into_iter().flatten().flatten().find(|c| c.name == name)
-}
+use super::status::{container_id, reported_ends, reported_status};
+use k8s_openapi::api::core::v1::Pod;
 
 /// The latest instance that has run. With `previous`, the one before; while the container waits for its next start, that is the latest.
 ///
@@ -22,7 +15,7 @@ pub fn instance<'a>(
     name: &str,
     previous: bool,
 ) -> Result<&'a Container, String> {
-    let (status, pod_name) = (status_of(pod, name), id(pod).name);
+    let (status, pod_name) = (reported_status(pod, name), id(pod).name);
     if previous {
         let last = status.and_then(|s| s.last_state.as_ref()?.terminated.as_ref()?.container_id.as_deref());
         let found = observed.containers.iter().find(|c| last == Some(container_id(c).as_str()));
@@ -31,8 +24,7 @@ pub fn instance<'a>(
     }
     let found = observed.containers.iter().find(|c| c.name == name && c.started_at > 0);
     found.ok_or_else(|| {
-        let mut states = status.into_iter().flat_map(|s| s.state.iter().chain(&s.last_state));
-        if states.any(|state| state.terminated.is_some()) {
+        if reported_ends(pod, name).next().is_some() {
             return format!("container {name:?} in pod {pod_name:?} is terminated");
         }
         let reason = status.and_then(|s| s.state.as_ref()?.waiting.as_ref()?.reason.as_deref());

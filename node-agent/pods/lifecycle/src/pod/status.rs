@@ -68,6 +68,23 @@ pub fn time(ns: i64) -> Option<Time> {
     if ns <= 0 { None } else { Timestamp::from_second(ns.div_euclid(1_000_000_000)).ok().map(Time) }
 }
 
+/// The entry of a container in its pod's status.
+pub(super) fn reported_status<'a>(pod: &'a Pod, name: &str) -> Option<&'a ContainerStatus> {
+    let status = pod.status.as_ref()?;
+    let lists =
+        [&status.container_statuses, &status.init_container_statuses, &status.ephemeral_container_statuses];
+    lists.into_iter().flatten().flatten().find(|c| c.name == name)
+}
+
+/// The current and the previous termination of a container, as far as its pod's status has them.
+pub(super) fn reported_ends<'a>(
+    pod: &'a Pod,
+    name: &str,
+) -> impl Iterator<Item = &'a ContainerStateTerminated> + use<'a> {
+    let states = reported_status(pod, name).into_iter().flat_map(|s| s.state.iter().chain(&s.last_state));
+    states.filter_map(|state| state.terminated.as_ref())
+}
+
 /// Container id in the API's format.
 pub fn container_id(c: &ObservedContainer) -> String {
     format!("{}://{}", c.runtime.name(), c.id)
