@@ -1,10 +1,13 @@
 //! Verifies the certificates of other people's programs by the rules of Go, against which they were tested.
 //!
 //! rustls with ring refuses some that Go accepts: signatures with the curve P-521 or of ECDSA with SHA-512 ([`signature`]), and certificates
-//! of version 1 or with the flag of a CA, which `openssl` makes unless it is told otherwise ([`Authorities`]).
+//! of version 1 or with the flag of a CA, which `openssl` makes unless it is told otherwise ([`Authorities`]). As Go's, a [`client`] also
+//! exchanges keys with P-521, and one that verifies nothing ([`unverified()`]) also offers AES-CBC.
 
 mod authorities;
+mod cbc;
 mod chain;
+mod key_exchange;
 mod pair;
 mod revocations;
 pub mod signature;
@@ -21,7 +24,7 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use rustls::client::WantsClientCert;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::crypto::CryptoProvider;
-use rustls::{ClientConfig, ConfigBuilder};
+use rustls::{ClientConfig, ConfigBuilder, SupportedCipherSuite, Tls12CipherSuite};
 use std::sync::Arc;
 
 /// Why CA certificates are unusable.
@@ -58,6 +61,18 @@ pub fn provider() -> Arc<CryptoProvider> {
 pub fn client(
     verifier: impl ServerCertVerifier + 'static,
 ) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, rustls::Error> {
-    let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
+    client_with(verifier, &[])
+}
+
+/// The same with further suites, which the client likes least.
+fn client_with(
+    verifier: impl ServerCertVerifier + 'static,
+    suites: &'static [Tls12CipherSuite],
+) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, rustls::Error> {
+    let mut provider = Arc::unwrap_or_clone(provider());
+    provider.kx_groups.push(&key_exchange::P521);
+    provider.cipher_suites.extend(suites.iter().map(SupportedCipherSuite::Tls12));
+    let builder =
+        ClientConfig::builder_with_provider(provider.into()).with_safe_default_protocol_versions()?;
     Ok(builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier)))
 }

@@ -1,10 +1,11 @@
-//! Certificates as `openssl` makes them, and handshakes with its client.
+//! Certificates as `openssl` makes them, and handshakes with its client and its server.
 
 use super::*;
 use rustls::CertificateError;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
-use std::net::TcpListener;
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{TcpListener, TcpStream};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
@@ -77,6 +78,29 @@ impl Pki {
 
     fn accepts(&self, chain: &[&str]) -> [bool; 2] {
         self.verify(chain, 0).map(|verified| verified.is_ok())
+    }
+
+    /// Whether a verifying client and an unverifying one can download a file from a server with these options.
+    fn downloads(&self, options: &str) -> [bool; 2] {
+        let file: Vec<u8> = (0..40_000_u32).map(|index| index as u8).collect();
+        std::fs::write(self.0.path().join("file"), &file).unwrap();
+        let line =
+            format!("s_server -accept 127.0.0.1:0 -naccept 2 -WWW -cert root.crt -key root.key {options}");
+        let mut server = self.openssl(&line).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+        let mut lines = BufReader::new(server.stdout.take().unwrap()).lines();
+        let address = lines.find_map(|line| Some(line.ok()?.strip_prefix("ACCEPT ")?.to_owned())).unwrap();
+        let verifying = Arc::new(client(self.root()).unwrap().with_no_client_auth());
+        let downloads = [verifying, unverified().unwrap()].map(|config| {
+            let client = rustls::ClientConnection::new(config, "hook.d.svc".try_into().unwrap()).unwrap();
+            let mut stream = rustls::StreamOwned::new(client, TcpStream::connect(&address).unwrap());
+            let mut answer = Vec::new();
+            let _ = stream
+                .write_all(b"GET /file HTTP/1.0\r\n\r\n")
+                .and_then(|()| stream.read_to_end(&mut answer));
+            answer.ends_with(&file)
+        });
+        server.wait().unwrap();
+        downloads
     }
 }
 
@@ -202,4 +226,33 @@ fn tokens_are_verified_with_p521() {
     let point = key.verifying_key().to_sec1_point(false);
     assert!(signature::is_es512(point.as_bytes(), b"token", &signed.to_bytes()));
     assert!(!signature::is_es512(point.as_bytes(), b"other", &signed.to_bytes()));
+}
+
+#[test]
+fn all_clients_reach_servers_with_only_p521() {
+    let pki = Pki::new();
+    for key in [P521, "rsa:2048"] {
+        pki.issue("root", "root", (key, "sha512"), &[CA, NAME]);
+        for version in ["tls1_2", "tls1_3"] {
+            assert_eq!(pki.downloads(&format!("-{version} -groups P-521")), [true; 2], "{key} {version}");
+        }
+    }
+}
+
+#[test]
+fn only_clients_that_verify_nothing_accept_cbc() {
+    let pki = Pki::new();
+    for (key, signature) in [(P256, "ECDSA"), ("rsa:2048", "RSA")] {
+        pki.issue("root", "root", (key, "sha256"), &[CA, NAME]);
+        for (cipher, downloads) in [
+            ("AES128-GCM-SHA256", [true, true]),
+            ("AES128-SHA", [false, true]),
+            ("AES256-SHA", [false, true]),
+            // Go's client does not offer it either.
+            ("AES128-SHA256", [false, false]),
+        ] {
+            let options = format!("-tls1_2 -cipher ECDHE-{signature}-{cipher}");
+            assert_eq!(pki.downloads(&options), downloads, "{options}");
+        }
+    }
 }

@@ -46,10 +46,10 @@ impl ServerCertVerifier for AnyServer {
     }
 }
 
-/// A client configuration that does not verify the server's identity, for HTTP/1.1.
+/// A client configuration that does not verify the server's identity, for HTTP/1.1. No other one offers AES-CBC.
 ///
 /// # Errors
 /// If the provider supports no protocol version, which is impossible with the built-in one.
 pub fn unverified() -> Result<Arc<rustls::ClientConfig>, rustls::Error> {
-    Ok(Arc::new(crate::client(AnyServer)?.with_no_client_auth()))
+    Ok(Arc::new(crate::client_with(AnyServer, &crate::cbc::SUITES)?.with_no_client_auth()))
 }
