@@ -243,8 +243,9 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
         for index in 0..count {
             let from = index * MAX_DATA_BYTES;
             let part = data.get(from..data.len().min(from + MAX_DATA_BYTES)).unwrap_or_default();
-            self.io.write_all(&data_head(id, part.len(), last && index + 1 == count)).await?;
-            self.io.write_all(part).await?;
+            // A write of its own would make the head a packet of its own.
+            let head = data_head(id, part.len(), last && index + 1 == count);
+            self.io.write_all_buf(&mut Buf::chain(&head[..], part)).await?;
         }
         self.io.flush().await
     }
@@ -283,7 +284,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
             if let Some(event) = self.decoder.event()? {
                 return Ok(Some(event));
             }
-            self.decoder.buffer().reserve(16 << 10);
+            self.decoder.buffer().reserve(2 * MAX_DATA_BYTES);
             if self.io.read_buf(self.decoder.buffer()).await? == 0 {
                 return Ok(None);
             }

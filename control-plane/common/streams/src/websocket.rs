@@ -19,6 +19,8 @@ pub type Socket = WebSocketStream<TokioIo<Upgraded>>;
 
 /// Maximum size of a message, in bytes.
 const MAX_MESSAGE_BYTES: usize = 16 << 20;
+/// Maximum size of a read, in bytes. The library clears that many before each, and a TLS record has at most 16 KiB.
+const READ_BYTES: usize = 32 << 10;
 /// How long a client may be silent before it has sent its close frame. While kubectl still reads, it sends a ping every five seconds.
 const SILENCE: Duration = Duration::from_secs(15);
 
@@ -61,6 +63,7 @@ impl Handshake {
     pub async fn socket(self) -> io::Result<Socket> {
         let upgraded = self.upgrade.await.map_err(io::Error::other)?;
         let config = WebSocketConfig::default()
+            .read_buffer_size(READ_BYTES)
             .max_message_size(Some(MAX_MESSAGE_BYTES))
             .max_frame_size(Some(MAX_MESSAGE_BYTES));
         Ok(WebSocketStream::from_raw_socket(TokioIo::new(upgraded), Role::Server, Some(config)).await)
