@@ -25,7 +25,6 @@ use http::header::{CONNECTION, HOST, UPGRADE};
 use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
-use hyper::client::conn::http1::handshake;
 use hyper_util::rt::TokioIo;
 use parking_lot::RwLock;
 use pool::Pool;
@@ -34,6 +33,7 @@ use rustls_pki_types::ServerName;
 use skep_object::Status;
 use skep_pki::certificate_user;
 use skep_registry::hooks::{Body, BodyError, full};
+use skep_streams::http1::{self, MayEndAbruptly};
 use socket2::{SockRef, TcpKeepalive};
 use std::io;
 use std::net::SocketAddr;
@@ -154,7 +154,8 @@ pub struct Connection {
 
 impl<S: Stream + 'static> From<TlsStream<S>> for Connection {
     fn from(stream: TlsStream<S>) -> Self {
-        Connection { is_http2: stream.get_ref().1.alpn_protocol() == Some(b"h2"), stream: Box::new(stream) }
+        let is_http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
+        Connection { is_http2, stream: Box::new(MayEndAbruptly(stream)) }
     }
 }
 
@@ -318,7 +319,7 @@ impl Dialer {
                 return Err(DialError::Tls { why: io::Error::other(why) });
             }
         }
-        Ok(Box::new(stream))
+        Ok(Connection::from(stream).stream)
     }
 }
 
@@ -352,7 +353,7 @@ pub async fn exchange_tls<S: Stream + 'static>(
     stream: S,
     request: Request<Body>,
 ) -> Result<Response<Incoming>, DialError> {
-    exchange(Box::new(tls_handshake(tls, name, stream).await?), request).await
+    exchange(Connection::from(tls_handshake(tls, name, stream).await?).stream, request).await
 }
 
 async fn tls_handshake<S: Stream>(
@@ -370,7 +371,7 @@ async fn with_timeout<T>(work: impl Future<Output = io::Result<T>>) -> io::Resul
 
 /// Sends one request on a new connection.
 async fn exchange(stream: Box<dyn Stream>, request: Request<Body>) -> Result<Response<Incoming>, DialError> {
-    let (mut sender, connection) = handshake(TokioIo::new(stream)).await?;
+    let (mut sender, connection) = http1::client().handshake(TokioIo::new(stream)).await?;
     tokio::spawn(async move {
         if let Err(why) = connection.with_upgrades().await {
             tracing::debug!(error = %why, "connection closed with an error");

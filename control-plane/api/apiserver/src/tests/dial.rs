@@ -81,6 +81,55 @@ async fn server_authenticates_to_agents_only() {
     assert_eq!(text(answer).await, "stranger");
 }
 
+/// The server minds the case of names, and ends TLS without `close_notify`, as Python's does.
+#[tokio::test]
+async fn pods_and_webhooks_may_send_what_go_reads() {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    let (_dir, ca) = pki();
+    let mut names = ServingNames::default();
+    names.add("127.0.0.1");
+    let identity = ca.server("pod", &names, jiff::Timestamp::now()).unwrap();
+    let certificate = tls::CurrentCertificate::new(&identity).unwrap();
+    let acceptor = TlsAcceptor::from(tls::server(certificate, ca.ca_pem()).unwrap());
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (port, dialer) = (listener.local_addr().unwrap().port(), dialer());
+    let bundle = base64::Engine::encode(&base64::engine::general_purpose::STANDARD, ca.ca_pem());
+    let config = serde_json::json!({"url": format!("https://127.0.0.1:{port}/"), "caBundle": bundle});
+    let hook = webhook::Target::read(&config).unwrap();
+    let cluster = crate::tests::test_server().await;
+    let services = Services::new(cluster.server.registry().caches().clone());
+    let webhooks = webhook::Webhooks::new(services, dialer.clone());
+    let many = "Set-Cookie: a=b\r\n".repeat(120);
+    for (headers, is_read) in [
+        ("", true),
+        ("X-List: a,\r\n b\r\n", true),
+        ("X-Name : a\r\n", true),
+        ("Server Name: a\n", true),
+        (&many, true),
+        ("Content-Length: 3\r\n", false),
+    ] {
+        let server = async {
+            for end in [&b"\r\n\r\n"[..], b"null"] {
+                let mut stream = acceptor.accept(listener.accept().await.unwrap().0).await.unwrap();
+                let mut request = Vec::new();
+                while !request.ends_with(end) {
+                    request.push(stream.read_u8().await.unwrap());
+                }
+                assert!(String::from_utf8(request).unwrap().contains("\nHost: "));
+                stream.write_all(format!("HTTP/1.0 200\r\n{headers}\r\n42").as_bytes()).await.unwrap();
+                stream.flush().await.unwrap();
+            }
+        };
+        let client = async {
+            let proxied = dialer.send(&target(port, Security::Unverified), request()).await.unwrap();
+            let proxied = proxied.into_body().collect().await.is_ok_and(|body| body.to_bytes() == "42");
+            let called = webhooks.call(&hook, &serde_json::Value::Null, webhook::TIMEOUT).await;
+            [proxied, called.is_ok_and(|answer| answer == 42)]
+        };
+        assert_eq!(tokio::join!(server, client).1, [is_read; 2], "{headers}");
+    }
+}
+
 #[tokio::test]
 async fn agent_with_a_certificate_of_another_ca_is_rejected() {
     let ((_one, ours), (_two, theirs)) = (pki(), pki());

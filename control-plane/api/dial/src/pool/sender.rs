@@ -26,7 +26,7 @@ impl Sender {
             tokio::spawn(drive(connection));
             Ok(Sender::Http2(sender))
         } else {
-            let (sender, connection) = http1::handshake(stream).await?;
+            let (sender, connection) = skep_streams::http1::client().handshake(stream).await?;
             tokio::spawn(drive(connection));
             Ok(Sender::Http1(sender))
         }
