@@ -1,25 +1,25 @@
 //! HTTP client for probes. Follows redirects on the same host.
 
 use bytes::{Bytes, BytesMut};
-use http::header::{ACCEPT, CONNECTION, HOST, LOCATION, USER_AGENT};
-use http::{HeaderValue, Request};
+use http::header::{ACCEPT, CONNECTION, CONTENT_LENGTH, HOST, LOCATION, TRANSFER_ENCODING, USER_AGENT};
+use http::{HeaderName, HeaderValue, Request};
 use http_body_util::{BodyExt, Empty};
 use hyper::body::Incoming;
-use hyper::client::conn::{http1, http2};
+use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use k8s_openapi::api::core::v1::HTTPHeader;
 use skep_base::url_path;
+use skep_streams::http1;
 use std::fmt::{Display, Formatter};
 use std::sync::Arc;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
+use tokio::task::JoinSet;
 
 /// Maximum number of requests, including redirects.
 const REQUESTS: usize = 10;
 /// Maximum number of bytes read of a body.
 const BODY: usize = 10 << 10;
-/// Maximum number of headers in a response.
-const HEADERS: usize = 1000;
 
 /// Error of a request with TLS to a server without.
 pub(super) const NO_TLS: &str = "http: server gave HTTP response to HTTPS client";
@@ -37,6 +37,33 @@ pub(super) struct Url {
 
 fn host_and_port(host: &str, port: u16) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+}
+
+/// Path and query for the `path` of a handler. The kubelet reads that as a URL, whose scheme and host it replaces; if it is none, as a
+/// path without escapes.
+pub(super) fn path_and_query(given: &str) -> String {
+    let url = given.split('#').next().unwrap_or_default();
+    let (path, query) = url.split_at(url.find('?').unwrap_or(url.len()));
+    let is_escape = |rest: &str| rest.get(..2).is_some_and(|hex| hex.bytes().all(|b| b.is_ascii_hexdigit()));
+    let (path, query) = match path.split_once("//") {
+        _ if !path.split('%').skip(1).all(is_escape) => (escaped(given, b"%?#"), ""),
+        Some((scheme, rest))
+            if (scheme.is_empty() && !rest.starts_with('/'))
+                || (scheme.ends_with(':') && !scheme.contains('/')) =>
+        {
+            (rest[rest.find('/').unwrap_or(rest.len())..].to_owned(), query)
+        }
+        _ => (path.to_owned(), query),
+    };
+    format!("/{}{query}", path.strip_prefix('/').unwrap_or(&path))
+}
+
+/// A text with escapes for the bytes that no request line may have, and for some `more`.
+fn escaped(text: &str, more: &[u8]) -> String {
+    let is_plain = |byte: u8| byte.is_ascii_graphic() && !b"\"<>`".contains(&byte) && !more.contains(&byte);
+    text.bytes()
+        .map(|byte| if is_plain(byte) { char::from(byte).into() } else { format!("%{byte:02X}") })
+        .collect()
 }
 
 impl Display for Url {
@@ -74,10 +101,25 @@ impl Url {
 #[derive(Debug)]
 pub(super) struct Response {
     pub(super) status: u16,
-    /// Beginning of the body.
-    pub(super) body: String,
+    body: Incoming,
     /// Target of a redirect.
     location: Option<String>,
+    /// The connection, which ends when this is dropped.
+    _connection: JoinSet<hyper::Result<()>>,
+}
+
+impl Response {
+    /// Reads the beginning of the body.
+    pub(super) async fn text(mut self) -> String {
+        let mut read = BytesMut::new();
+        while read.len() < BODY
+            && let Some(Ok(frame)) = self.body.frame().await
+        {
+            read.extend_from_slice(frame.data_ref().map_or(&[], |data| &data[..]));
+        }
+        read.truncate(BODY);
+        String::from_utf8_lossy(&read).into_owned()
+    }
 }
 
 /// Sends a GET request and follows redirects on the same host. Returns a redirect as the response if it leads
@@ -104,7 +146,7 @@ async fn once(url: &Url, headers: &[HTTPHeader], with_host: bool, agent: &str) -
         .await
         .map_err(|e| format!("dial tcp {}: {e}", host_and_port(&url.host, url.port)))?;
     // Reset instead of TIME_WAIT: probes must not exhaust the port range.
-    let _ = stream.set_zero_linger();
+    let _ = (stream.set_zero_linger(), stream.set_nodelay(true));
     let request = request(url, headers, with_host, agent).map_err(|e| e.to_string())?;
     if !url.https {
         return by_http1(stream, request).await.map_err(|e| e.to_string());
@@ -136,22 +178,27 @@ fn request(
     with_host: bool,
     agent: &str,
 ) -> http::Result<Request<Empty<Bytes>>> {
-    let mut request = Request::builder().method("GET").uri(&url.path);
-    let own: Vec<&HTTPHeader> =
-        headers.iter().filter(|h| with_host || !h.name.eq_ignore_ascii_case("host")).collect();
-    let host = host_and_port(&url.host, url.port);
-    for (name, value) in [(HOST, host.as_str()), (USER_AGENT, agent), (ACCEPT, "*/*")] {
-        if !own.iter().any(|h| h.name.eq_ignore_ascii_case(name.as_str())) {
+    let given = |name: &HeaderName| {
+        let first = headers.iter().find(|header| header.name.eq_ignore_ascii_case(name.as_str()));
+        first.map(|header| header.value.as_str())
+    };
+    let address = host_and_port(&url.host, url.port);
+    let host = given(&HOST).filter(|host| with_host && !host.is_empty()).unwrap_or(&address);
+    let mut request = Request::builder().method("GET").uri(escaped(&url.path, b"")).header(HOST, host);
+    // An empty value removes these headers.
+    let agent = given(&USER_AGENT).unwrap_or(agent);
+    if !agent.is_empty() {
+        request = request.header(USER_AGENT, agent);
+    }
+    if given(&ACCEPT).is_none() {
+        request = request.header(ACCEPT, "*/*");
+    }
+    let mut skipped = vec![HOST, USER_AGENT, CONTENT_LENGTH, TRANSFER_ENCODING];
+    skipped.extend((given(&ACCEPT) == Some("")).then_some(ACCEPT));
+    for HTTPHeader { name, value } in headers {
+        if !skipped.iter().any(|skipped| name.eq_ignore_ascii_case(skipped.as_str())) {
             request = request.header(name, value);
         }
-    }
-    // An empty value removes one of the headers above.
-    let is_removed = |h: &HTTPHeader| {
-        h.value.is_empty()
-            && [USER_AGENT, ACCEPT].iter().any(|name| h.name.eq_ignore_ascii_case(name.as_str()))
-    };
-    for header in own.into_iter().filter(|h| !is_removed(h)) {
-        request = request.header(header.name.as_str(), header.value.as_str());
     }
     request.body(Empty::new())
 }
@@ -165,19 +212,11 @@ fn with_authority(mut request: Request<Empty<Bytes>>) -> http::Result<Request<Em
     Ok(request)
 }
 
-/// Writes the names of headers as Go does, since simple servers mind their case, and reads the responses that Go reads.
 async fn by_http1(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     mut request: Request<Empty<Bytes>>,
 ) -> hyper::Result<Response> {
-    let (mut sender, connection) = http1::Builder::new()
-        .title_case_headers(true)
-        .allow_obsolete_multiline_headers_in_responses(true)
-        .allow_spaces_after_header_name_in_responses(true)
-        .ignore_invalid_headers_in_responses(true)
-        .max_headers(HEADERS)
-        .handshake(TokioIo::new(stream))
-        .await?;
+    let (mut sender, connection) = http1::client().handshake(TokioIo::new(stream)).await?;
     request.headers_mut().append(CONNECTION, HeaderValue::from_static("close"));
     exchange(connection, sender.send_request(request)).await
 }
@@ -190,29 +229,18 @@ async fn by_http2(
     exchange(connection, sender.send_request(request)).await
 }
 
-/// Runs a connection until the response is read.
+/// Runs a connection for as long as its response exists.
 async fn exchange(
     connection: impl Future<Output = hyper::Result<()>> + Send + 'static,
     response: impl Future<Output = hyper::Result<http::Response<Incoming>>>,
 ) -> hyper::Result<Response> {
-    let mut tasks = tokio::task::JoinSet::new();
+    let mut tasks = JoinSet::new();
     tasks.spawn(connection);
     let response = response.await?;
     let status = response.status().as_u16();
-    let location = response.headers().get(LOCATION).and_then(|value| value.to_str().ok());
-    let location = location.filter(|_| matches!(status, 301 | 302 | 303 | 307 | 308)).map(str::to_owned);
-    Ok(Response { status, location, body: beginning(response.into_body()).await })
-}
-
-async fn beginning(mut body: Incoming) -> String {
-    let mut read = BytesMut::new();
-    while read.len() < BODY
-        && let Some(Ok(frame)) = body.frame().await
-    {
-        read.extend_from_slice(frame.data_ref().map_or(&[], |data| &data[..]));
-    }
-    read.truncate(BODY);
-    String::from_utf8_lossy(&read).into_owned()
+    let location = response.headers().get(LOCATION).filter(|_| matches!(status, 301 | 302 | 303 | 307 | 308));
+    let location = location.map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
+    Ok(Response { status, location, body: response.into_body(), _connection: tasks })
 }
 
 #[cfg(test)]

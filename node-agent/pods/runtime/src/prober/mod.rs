@@ -11,6 +11,7 @@ use skep_pods_lifecycle::pod::probe::Kind;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::net::TcpStream;
+use tokio::time::{Instant, timeout_at};
 
 /// How often a probe is tried while its handler cannot run.
 const ATTEMPTS: usize = 3;
@@ -101,16 +102,19 @@ pub async fn run(
 async fn http_hook(mut url: Url, headers: &[HTTPHeader]) -> HandlerResult {
     const AGENT: &str = concat!("kube-lifecycle/", skep_object::kubernetes_version!());
     let failed = |url: &Url, error: String| bad(format!("Get \"{url}\": {error}"));
-    let answer = http::get(&url, headers, AGENT).await;
-    match answer {
-        Ok(_) => return ok(),
+    match http::get(&url, headers, AGENT).await {
+        Ok(response) => {
+            response.text().await;
+            return ok();
+        }
         Err(error) if error != http::NO_TLS => return failed(&url, error),
         Err(_) => url.https = false,
     }
     let is_open = |header: &&HTTPHeader| !header.name.eq_ignore_ascii_case("authorization");
     let headers: Vec<HTTPHeader> = headers.iter().filter(is_open).cloned().collect();
     match http::get(&url, &headers, AGENT).await {
-        Ok(_) => {
+        Ok(response) => {
+            response.text().await;
             let text = format!("the server of the hook {url} has no TLS: use the scheme HTTP");
             HandlerResult { text, ..ok() }
         }
@@ -146,9 +150,8 @@ async fn probe_once(
     timeout: Duration,
 ) -> HandlerResult {
     let result = run_handler(rt, c, container_id, ip, h, timeout);
-    if matches!(h, Handler::Exec(_)) {
-        // The runtime enforces the timeout and reports it. If it does not, the runtime is late, not the
-        // command.
+    if matches!(h, Handler::Exec(_) | Handler::Http(_)) {
+        // They enforce the timeout themselves. If the runtime does not, it is late, not the command.
         return result.await;
     }
     tokio::time::timeout(timeout, result).await.unwrap_or_else(|_| bad(timeout_message(h, c, ip, timeout)))
@@ -158,14 +161,16 @@ async fn probe_once(
 fn timeout_message(h: Handler<'_>, c: &Container, ip: &str, timeout: Duration) -> String {
     let url = if let Handler::Http(a) = h { url(a, c, ip) } else { None };
     match (h, url) {
-        (_, Some(url)) => format!(
-            "Get \"{url}\": context deadline exceeded (Client.Timeout exceeded while awaiting headers)"
-        ),
+        (_, Some(url)) => no_response(&url),
         (Handler::Exec(cmd), _) => {
             format!("command timed out: {:?} timed out after {}s", cmd.join(" "), timeout.as_secs())
         }
         _ => format!("timed out after {}s", timeout.as_secs()),
     }
+}
+
+fn no_response(url: &Url) -> String {
+    format!("Get \"{url}\": context deadline exceeded (Client.Timeout exceeded while awaiting headers)")
 }
 
 async fn run_handler(
@@ -192,7 +197,7 @@ async fn run_handler(
         },
         Handler::Http(a) => match url(a, c, ip) {
             None => unknown("port not found"),
-            Some(url) => http_get(&url, a).await,
+            Some(url) => http_get(&url, a, timeout).await,
         },
         Handler::Tcp(p, host) => {
             let Some(p) = port(p, c) else { return unknown("port not found") };
@@ -216,25 +221,32 @@ async fn run_handler(
 
 /// URL of an HTTP handler; `None` if the container has no port with that name.
 fn url(a: &HTTPGetAction, c: &Container, ip: &str) -> Option<Url> {
-    let path = a.path.as_deref().unwrap_or("/");
     Some(Url {
         https: a.scheme.as_deref() == Some("HTTPS"),
         host: a.host.as_deref().filter(|h| !h.is_empty()).unwrap_or(ip).to_owned(),
         port: port(&a.port, c)?,
-        path: if path.starts_with('/') { path.to_owned() } else { format!("/{path}") },
+        path: http::path_and_query(a.path.as_deref().unwrap_or_default()),
     })
 }
 
-async fn http_get(url: &Url, a: &HTTPGetAction) -> HandlerResult {
-    let headers = a.http_headers.as_deref().unwrap_or_default();
-    match http::get(url, headers, USER_AGENT).await {
-        Ok(r) if (200..300).contains(&r.status) => ok(),
-        // The redirect leads to another host, which says nothing about the container.
-        Ok(r) if (300..400).contains(&r.status) => {
-            HandlerResult { text: format!("Probe terminated redirects, Response body: {}", r.body), ..ok() }
+async fn http_get(url: &Url, a: &HTTPGetAction, timeout: Duration) -> HandlerResult {
+    let (headers, end) = (a.http_headers.as_deref().unwrap_or_default(), Instant::now() + timeout);
+    let response = match timeout_at(end, http::get(url, headers, USER_AGENT)).await {
+        Ok(Ok(response)) => response,
+        Ok(Err(error)) => return bad(format!("Get \"{url}\": {error}")),
+        Err(_) => return bad(no_response(url)),
+    };
+    match (response.status, timeout_at(end, response.text()).await) {
+        // As in the kubelet, which restarts no container for that.
+        (_, Err(_)) => {
+            unknown("context deadline exceeded (Client.Timeout or context cancellation while reading body)")
         }
-        Ok(r) => bad(format!("HTTP probe failed with statuscode: {}", r.status)),
-        Err(e) => bad(format!("Get \"{url}\": {e}")),
+        (200..300, _) => ok(),
+        // The redirect leads to another host, which says nothing about the container.
+        (300..400, Ok(body)) => {
+            HandlerResult { text: format!("Probe terminated redirects, Response body: {body}"), ..ok() }
+        }
+        (status, _) => bad(format!("HTTP probe failed with statuscode: {status}")),
     }
 }
 
@@ -344,10 +356,11 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     async fn probe_http(port: u16, more: serde_json::Value) -> HandlerResult {
+        let timeout = Duration::from_secs(120);
         let mut action = json!({"port": port, "path": "/"});
         action.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
         let action: HTTPGetAction = serde_json::from_value(action).unwrap();
-        http_get(&url(&action, &Container::default(), "127.0.0.1").unwrap(), &action).await
+        http_get(&url(&action, &Container::default(), "127.0.0.1").unwrap(), &action, timeout).await
     }
 
     fn redirect(to: &str) -> String {
@@ -500,17 +513,100 @@ mod tests {
         let port = listener.local_addr().unwrap().port();
         tokio::spawn(async move {
             let tls = tokio_rustls::TlsAcceptor::from(Arc::new(config));
-            let stream = tls.accept(listener.accept().await.unwrap().0).await.unwrap();
-            let answer = hyper::service::service_fn(|request: ::http::Request<_>| async move {
-                let code = if request.uri() == "https://app/ready?a=b" { 200 } else { 404 };
-                ::http::Response::builder().status(code).body(String::new())
-            });
-            let server = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
-            server.serve_connection(TokioIo::new(stream), answer).await
+            loop {
+                let stream = tls.accept(listener.accept().await.unwrap().0).await.unwrap();
+                let answer = hyper::service::service_fn(|request: ::http::Request<_>| async move {
+                    let expected = request.headers()["x-url"].to_str().unwrap();
+                    let code = if request.uri() == expected { 200 } else { 404 };
+                    ::http::Response::builder().status(code).body(String::new())
+                });
+                let server = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
+                tokio::spawn(server.serve_connection(TokioIo::new(stream), answer));
+            }
         });
-        let headers = json!([{"name": "Host", "value": "app"}]);
-        let action = json!({"scheme": "HTTPS", "path": "/ready?a=b", "httpHeaders": headers});
+        for (host, authority) in [("app", "app".to_owned()), ("", format!("127.0.0.1:{port}"))] {
+            let url = format!("https://{authority}/ready?a=b");
+            let headers = json!([{"name": "Host", "value": host}, {"name": "X-Url", "value": url}]);
+            let action = json!({"scheme": "HTTPS", "path": "/ready?a=b", "httpHeaders": headers});
+            assert_eq!(probe_http(port, action).await, ok(), "{host}");
+        }
+    }
+
+    /// The request of a probe, with `ADDRESS` for that of the server.
+    async fn request_of(action: serde_json::Value) -> String {
+        let (sender, requests) = std::sync::mpsc::channel();
+        let port =
+            serve(move |request| sender.send(request.to_owned()).map(|()| status(200)).unwrap(), None).await;
         assert_eq!(probe_http(port, action).await, ok());
+        requests.recv().unwrap().replace(&format!("127.0.0.1:{port}"), "ADDRESS")
+    }
+
+    #[tokio::test]
+    async fn headers_are_those_of_the_kubelet() {
+        for (given, sent) in [
+            (&[("Host", "")][..], &["Host: ADDRESS"][..]),
+            (&[("host", "a"), ("Host", "b")], &["Host: a"]),
+            (&[("User-Agent", "a"), ("User-Agent", "b")], &["User-Agent: a"]),
+            (&[("User-Agent", "")], &[]),
+            (&[("Accept", "a"), ("Accept", "b")], &["Accept: a", "Accept: b"]),
+            (&[("Content-Length", "5")], &[]),
+            (&[("Transfer-Encoding", "chunked")], &[]),
+        ] {
+            let headers: Vec<_> =
+                given.iter().map(|(name, value)| json!({"name": name, "value": value})).collect();
+            let request = request_of(json!({"httpHeaders": headers})).await;
+            let name = given[0].0.to_ascii_lowercase();
+            let lines = request.lines().filter(|line| line.to_ascii_lowercase().starts_with(&name));
+            assert_eq!(lines.collect::<Vec<_>>(), sent, "{given:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn paths_are_read_as_by_the_kubelet() {
+        for (path, target) in [
+            ("", "/"),
+            ("health?a=%zz", "/health?a=%zz"),
+            ("/health check/ü", "/health%20check/%C3%BC"),
+            ("/a%2Fb#part", "/a%2Fb"),
+            ("/100%?a", "/100%25%3Fa"),
+            ("http://localhost:1/health?a", "/health?a"),
+            ("//health", "/"),
+            ("///a//b", "///a//b"),
+            ("/to/http://a/b", "/to/http://a/b"),
+        ] {
+            let request = request_of(json!({"path": path})).await;
+            assert_eq!(request.split(' ').nth(1), Some(target), "{path}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_response_may_have_a_thousand_headers() {
+        for (count, outcome) in [(1000, Outcome::Success), (1001, Outcome::Failure)] {
+            let response = format!("HTTP/1.1 200 OK\r\n{}\r\n", "Set-Cookie: a=b\r\n".repeat(count));
+            let answer = probe_http(serve(move |_| response.clone(), None).await, json!({})).await;
+            assert_eq!(answer.outcome, outcome, "{answer:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_late_head_is_a_failure_and_a_late_body_is_no_result() {
+        for (sent, is_unknown) in [("", false), ("HTTP/1.1 200 OK\r\n\r\n", true)] {
+            let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let port = listener.local_addr().unwrap().port();
+            let server = async {
+                let mut stream = listener.accept().await.unwrap().0;
+                stream.read_u8().await.unwrap();
+                stream.write_all(sent.as_bytes()).await.unwrap();
+                // From now on, the time jumps whenever the probe waits.
+                tokio::time::sleep(Duration::from_millis(10)).await;
+                tokio::time::pause();
+                stream
+            };
+            let (answer, _open) = tokio::join!(probe_http(port, json!({})), server);
+            tokio::time::resume();
+            assert!(answer.text.contains("context deadline exceeded"), "{answer:?}");
+            assert_eq!((answer.outcome, answer.is_unknown), (Outcome::Failure, is_unknown));
+        }
     }
 
     #[tokio::test]
