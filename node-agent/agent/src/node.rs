@@ -181,6 +181,8 @@ pub(crate) async fn run(
         probes: Arc::default(),
         counters: Arc::default(),
         pressure,
+        running_changed: Arc::default(),
+        log_writes: Default::default(),
         shutdown: is_shutting_down,
         began,
     });

@@ -411,18 +411,11 @@ impl Server {
             limit: q.get("limitBytes").and_then(|t| t.parse().ok()),
             stream: q.get("stream").filter(|s| *s != "All").map(str::to_owned),
         };
-        let (tx, rx) = tokio::sync::mpsc::channel(8);
+        let (tx, rx) = tokio::sync::mpsc::channel(1);
         let (pods, uid, cid) = (self.pods.clone(), uid.to_owned(), c.id.clone());
-        let alive = move || {
-            pods.by_uid(&uid).is_some_and(|s| {
-                s.observed
-                    .containers
-                    .iter()
-                    .any(|c| c.id == cid && matches!(c.state, State::Running | State::Created))
-            })
-        };
         tokio::spawn(async move {
-            if let Err(error) = logs::send(log, options, tx, alive).await {
+            let ended = has_ended(&pods, &uid, &cid);
+            if let Err(error) = logs::send(log, options, tx, &pods.context().log_writes, ended).await {
                 tracing::debug!(%error, "cannot send log");
             }
         });
@@ -533,6 +526,19 @@ impl Server {
             Ok(url) => stream::serve(r, &url, stream::Kind::Ports).await,
             Err(e) => text(StatusCode::INTERNAL_SERVER_ERROR, &e.message),
         }
+    }
+}
+
+/// Waits until a container has exited or is gone.
+async fn has_ended(pods: &Pods, uid: &str, id: &str) {
+    let is_alive = |c: &Container| c.id == id && matches!(c.state, State::Running | State::Created);
+    loop {
+        let changed = pods.context().running_changed.notified();
+        if !pods.by_uid(uid).is_some_and(|s| s.observed.containers.iter().any(is_alive)) {
+            return;
+        }
+        // Nothing announces the end of a container that was never seen running.
+        let _ = tokio::time::timeout(Duration::from_secs(1), changed).await;
     }
 }
 

@@ -73,6 +73,10 @@ pub struct Context {
     pub device_claims: DeviceClaims,
     /// Probe results for metrics.
     pub probes: Arc<ProbeCounters>,
+    /// Notifies its waiters when a snapshot has other running containers than the one before.
+    pub running_changed: Arc<tokio::sync::Notify>,
+    /// Writes to the logs of containers.
+    pub log_writes: skep_pods_runtime::logs::Writes,
     /// Exits and starts for metrics.
     pub counters: Arc<PodCounters>,
     /// Shortages of the node's resources.

@@ -1,17 +1,21 @@
 //! Container logs in the CRI format: lines of `TIME STREAM TAG TEXT`, in rotated files.
 
 pub mod links;
+mod reader;
 pub mod removal;
+mod writes;
 
-use bytes::{Bytes, BytesMut};
-use futures::Stream;
-use jiff::{SignedDuration, Timestamp};
-use std::io::SeekFrom;
+pub use writes::Writes;
+
+use bytes::Bytes;
+use futures::{FutureExt, Stream};
+use jiff::Timestamp;
+use reader::{Reader, Rest};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use tokio::fs::File;
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncSeekExt, BufReader};
 use tokio::sync::mpsc;
+use tokio::time::sleep;
 
 /// Options of a log request.
 #[derive(Debug, Clone, Default)]
@@ -30,8 +34,10 @@ pub struct Options {
     pub stream: Option<String>,
 }
 
-/// Maximum length of a line that is processed at once.
-const MAX_LINE: usize = 1 << 20;
+/// How long the runtime may still write to a file after it has begun the next one, or has reported the container's exit.
+const LAST_LINES: Duration = Duration::from_millis(100);
+/// Interval between reads of a followed log whose writes the kernel does not report.
+const POLL: Duration = Duration::from_millis(100);
 
 /// Splits a line into time, stream, whether it is complete, and text.
 pub fn parse(line: &[u8]) -> Option<(&str, &str, bool, &[u8])> {
@@ -43,209 +49,77 @@ pub fn parse(line: &[u8]) -> Option<(&str, &str, bool, &[u8])> {
     Some((time, stream, !tag.split(':').any(|t| t == "P"), text))
 }
 
-/// Rotated files of a log, oldest first, then the log itself.
-fn files(log: &Path) -> Vec<PathBuf> {
-    let mut out = Vec::new();
-    if let (Some(dir), Some(name)) = (log.parent(), log.file_name()) {
-        let prefix = format!("{}.", name.to_string_lossy());
-        out = std::fs::read_dir(dir)
-            .into_iter()
-            .flatten()
-            .flatten()
-            .map(|e| e.path())
-            .filter(|p| p.file_name().is_some_and(|n| n.to_string_lossy().starts_with(&prefix)))
-            .collect();
-        out.sort();
-    }
-    out.push(log.to_path_buf());
-    out
+/// The rotated files of a log, oldest first.
+pub fn rotated(log: &Path) -> io::Result<Vec<PathBuf>> {
+    let prefix = format!("{}.", log.file_name().unwrap_or_default().to_string_lossy());
+    let entries = std::fs::read_dir(log.parent().unwrap_or(Path::new("/")))?.flatten();
+    let of_log = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(&prefix));
+    let mut files: Vec<PathBuf> = of_log.map(|entry| entry.path()).collect();
+    files.sort();
+    Ok(files)
 }
 
-/// Offset of the last `lines` lines.
-async fn tail_start(f: &mut File, lines: usize) -> std::io::Result<u64> {
-    let len = f.seek(SeekFrom::End(0)).await?;
-    let (mut at, mut found) = (len, 0usize);
-    if lines == 0 {
-        return Ok(len);
-    }
-    let mut buf = vec![0u8; 16 << 10];
-    while at > 0 {
-        let n = at.min(buf.len() as u64);
-        at -= n;
-        f.seek(SeekFrom::Start(at)).await?;
-        let Some(part) = buf.get_mut(..n as usize) else { break };
-        f.read_exact(part).await?;
-        for (i, b) in part.iter().enumerate().rev() {
-            let here = at + i as u64;
-            if *b == b'\n' && here + 1 != len {
-                found += 1;
-                if found == lines {
-                    return Ok(here + 1);
-                }
-            }
-        }
-    }
-    Ok(0)
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+    tokio::task::spawn_blocking(work).await?
 }
 
-/// Whether a file was written for the last time before a certain one.
-async fn ends_before(file: &File, time: Timestamp) -> std::io::Result<bool> {
-    // The time of a line is more exact than that of its file.
-    const PRECISION: SignedDuration = SignedDuration::from_secs(1);
-    let written = Timestamp::try_from(file.metadata().await?.modified()?);
-    Ok(written.and_then(|written| written.checked_add(PRECISION)).is_ok_and(|end| end < time))
-}
-
-/// Sends a log to `tx`; with `follow`, until `alive` returns false.
+/// Sends a log to `tx`; with `follow`, until the container has `ended`.
 pub async fn send(
     log: PathBuf,
-    o: Options,
+    options: Options,
     tx: mpsc::Sender<Bytes>,
-    alive: impl Fn() -> bool,
-) -> std::io::Result<()> {
-    let mut left = o.limit.unwrap_or(usize::MAX);
-    let all = if o.tail.is_none() { files(&log) } else { vec![log.clone()] };
-    let count = all.len();
-    for (i, path) in all.into_iter().enumerate() {
-        let last = i + 1 == count;
-        let mut f = match File::open(&path).await {
-            Ok(f) => f,
-            Err(e) if e.kind() == std::io::ErrorKind::NotFound && !last => continue,
-            Err(e) => return Err(e),
-        };
-        if !last
-            && let Some(since) = o.since
-            && ends_before(&f, since).await?
-        {
-            continue;
-        }
-        if last && let Some(n) = o.tail {
-            let at = tail_start(&mut f, n).await?;
-            f.seek(SeekFrom::Start(at)).await?;
-        }
-        if !send_file(f, &path, &o, &tx, &mut left, last && o.follow, &alive).await? {
+    writes: &Writes,
+    ended: impl Future<Output = ()>,
+) -> io::Result<()> {
+    let mut ended = std::pin::pin!(ended);
+    let mut waits = options.follow && ended.as_mut().now_or_never().is_none();
+    let path = log.clone();
+    let mut reader = blocking(move || Reader::open(path, options)).await?;
+    loop {
+        // Before the read, so that no write is missed.
+        let written = waits.then(|| writes.next(&log).ok()).flatten();
+        let (text, rest);
+        ((text, rest), reader) = blocking(move || Ok((reader.read()?, reader))).await?;
+        if tx.is_closed() || !text.is_empty() && tx.send(text.into()).await.is_err() {
             return Ok(());
         }
-    }
-    Ok(())
-}
-
-/// Sends one file; returns whether more may be sent.
-async fn send_file(
-    f: File,
-    path: &Path,
-    o: &Options,
-    tx: &mpsc::Sender<Bytes>,
-    left: &mut usize,
-    follow: bool,
-    alive: &impl Fn() -> bool,
-) -> std::io::Result<bool> {
-    use std::os::unix::fs::MetadataExt;
-    let mut inode = f.metadata().await?.ino();
-    let mut reader = BufReader::with_capacity(32 << 10, f);
-    let mut line = Vec::new();
-    let mut out = BytesMut::new();
-    let mut last_look = false;
-    // The runtime divides long lines into several, each with a time.
-    let mut begins = true;
-    // Without `follow`, lines written after the offset was computed are not sent.
-    let mut lines = o.tail.filter(|_| !follow);
-    loop {
-        let n = match lines {
-            Some(0) => 0,
-            _ => (&mut reader).take(MAX_LINE as u64).read_until(b'\n', &mut line).await?,
+        let changed = async {
+            match written {
+                Some(written) => written.await,
+                None => sleep(POLL).await,
+            }
         };
-        if n == 0 || !line.ends_with(b"\n") && n < MAX_LINE {
-            // End of file, for now.
-            if !out.is_empty() && tx.send(out.split().freeze()).await.is_err() {
-                return Ok(false);
-            }
-            if !follow || tx.is_closed() {
-                return Ok(true);
-            }
-            if n > 0 {
-                continue_later(tx).await;
-                continue;
-            }
-            let rotated = std::fs::metadata(path).is_ok_and(|m| m.ino() != inode);
-            if rotated {
-                let fresh = File::open(path).await?;
-                inode = fresh.metadata().await?.ino();
-                reader = BufReader::with_capacity(32 << 10, fresh);
-                continue;
-            }
-            if !alive() {
-                if last_look {
-                    return Ok(true);
+        match rest {
+            Rest::More => {}
+            Rest::NewFile => sleep(LAST_LINES).await,
+            Rest::End if waits => tokio::select! {
+                () = changed => {}
+                () = tx.closed() => {}
+                () = &mut ended => {
+                    waits = false;
+                    sleep(LAST_LINES).await;
                 }
-                last_look = true;
-            } else {
-                last_look = false;
-            }
-            continue_later(tx).await;
-            continue;
+            },
+            Rest::End | Rest::Limit => return Ok(()),
         }
-        if let Some((time, stream, whole, text)) = parse(&line) {
-            let text = text.strip_suffix(b"\n").unwrap_or(text);
-            let wanted = o.stream.as_deref().is_none_or(|s| s.eq_ignore_ascii_case(stream));
-            let recent = o.since.is_none_or(|s| time.parse::<Timestamp>().is_ok_and(|t| t >= s));
-            if wanted && recent {
-                let before = out.len();
-                if o.timestamps && begins {
-                    write_time(&mut out, time);
-                    out.extend_from_slice(b" ");
-                }
-                out.extend_from_slice(text);
-                if whole {
-                    out.extend_from_slice(b"\n");
-                }
-                begins = whole;
-                let added = out.len() - before;
-                if added >= *left {
-                    out.truncate(before + *left);
-                    let _ = tx.send(out.freeze()).await;
-                    return Ok(false);
-                }
-                *left -= added;
-            }
-        }
-        line.clear();
-        lines = lines.map(|n| n.saturating_sub(1));
-        if out.len() > 16 << 10 && tx.send(out.split().freeze()).await.is_err() {
-            return Ok(false);
-        }
-    }
-}
-
-/// Writes a time with nine digits after the point, as the kubelet does, so that merged logs can be sorted. Runtimes omit final zeros.
-fn write_time(out: &mut BytesMut, time: &str) {
-    let (seconds, rest) = time.split_at_checked("2006-01-02T15:04:05".len()).unwrap_or((time, ""));
-    let rest = rest.trim_start_matches('.');
-    let (digits, zone) = rest.split_at(rest.bytes().take_while(u8::is_ascii_digit).count());
-    for part in [seconds, ".", digits, "000000000".get(digits.len()..).unwrap_or_default(), zone] {
-        out.extend_from_slice(part.as_bytes());
-    }
-}
-
-async fn continue_later(tx: &mpsc::Sender<Bytes>) {
-    tokio::select! {
-        () = tokio::time::sleep(Duration::from_millis(100)) => {}
-        () = tx.closed() => {}
     }
 }
 
 /// The last lines of a log, for termination messages.
 pub async fn tail_text(log: &Path, lines: usize, bytes: usize) -> String {
-    let (tx, mut rx) = mpsc::channel(8);
-    let o = Options { tail: Some(lines), ..Options::default() };
-    let path = log.to_path_buf();
-    tokio::spawn(async move { send(path, o, tx, || false).await });
-    let mut all = Vec::new();
-    while let Some(b) = rx.recv().await {
-        all.extend_from_slice(&b);
-    }
-    let from = all.len().saturating_sub(bytes);
-    String::from_utf8_lossy(all.get(from..).unwrap_or_default()).into_owned()
+    let (log, options) = (log.to_path_buf(), Options { tail: Some(lines), ..Options::default() });
+    let read = move || {
+        let (mut reader, mut all) = (Reader::open(log, options)?, Vec::new());
+        loop {
+            let (text, rest) = reader.read()?;
+            all.extend(text);
+            if rest != Rest::More {
+                return Ok(all);
+            }
+        }
+    };
+    let all = blocking(read).await.unwrap_or_default();
+    String::from_utf8_lossy(&all[all.len().saturating_sub(bytes)..]).into_owned()
 }
 
 /// The chunks of a log as a stream that is pending once before it ends, so that the server flushes the last chunk first:
@@ -263,6 +137,9 @@ pub fn chunks(receiver: mpsc::Receiver<Bytes>) -> impl Stream<Item = Bytes> + Se
 #[cfg(test)]
 mod tests {
     use super::*;
+    use jiff::SignedDuration;
+    use std::fs::File;
+    use std::io::Write;
     use std::task::{Context, Poll, Waker};
 
     #[tokio::test]
@@ -277,18 +154,15 @@ mod tests {
     }
 
     async fn read(text: &str, o: Options) -> String {
-        let dir = std::env::temp_dir().join(format!("skep-log-{}-{}", std::process::id(), unique_number()));
-        std::fs::create_dir_all(&dir).unwrap();
-        let log = dir.join("0.log");
+        let dir = tempfile::tempdir().unwrap();
+        let log = dir.path().join("0.log");
         std::fs::write(&log, text).unwrap();
-        let all = read_log(log, o).await;
-        std::fs::remove_dir_all(dir).unwrap();
-        all
+        read_log(log, o).await
     }
 
     async fn read_log(log: PathBuf, o: Options) -> String {
         let (tx, mut rx) = mpsc::channel(8);
-        tokio::spawn(send(log, o, tx, || false));
+        tokio::spawn(async move { send(log, o, tx, &Writes::default(), async {}).await });
         let mut all = Vec::new();
         while let Some(b) = rx.recv().await {
             all.extend_from_slice(&b);
@@ -296,26 +170,127 @@ mod tests {
         String::from_utf8(all).unwrap()
     }
 
-    fn unique_number() -> u128 {
-        Timestamp::now().as_nanosecond().unsigned_abs()
-    }
-
     const TEXT: &str = "2026-01-01T00:00:00Z stdout P hal\n2026-01-01T00:00:00Z stdout F f\n\
                         2026-01-01T00:00:01Z stderr F two\n2026-01-01T00:00:02Z stdout F three\n";
 
     /// The log grows after the offset of its last lines was computed.
+    #[test]
+    fn tail_sends_the_requested_number_of_lines() {
+        let mut runtime = Runtime::start();
+        runtime.write(0..4);
+        let mut reader =
+            Reader::open(runtime.log(), Options { tail: Some(2), ..Options::default() }).unwrap();
+        runtime.write(4..6);
+        assert_eq!(reader.read().unwrap(), (b"2\n3\n".to_vec(), Rest::End));
+    }
+
+    /// Writes and rotates a log of numbers.
+    struct Runtime {
+        dir: tempfile::TempDir,
+        file: File,
+        rotations: usize,
+    }
+
+    impl Runtime {
+        fn start() -> Self {
+            let dir = tempfile::tempdir().unwrap();
+            Runtime { file: File::create(dir.path().join("0.log")).unwrap(), dir, rotations: 0 }
+        }
+
+        fn log(&self) -> PathBuf {
+            self.dir.path().join("0.log")
+        }
+
+        fn write(&mut self, numbers: std::ops::Range<u32>) {
+            let lines: String = numbers.map(|n| format!("2026-01-01T00:00:00Z stdout F {n}\n")).collect();
+            self.file.write_all(lines.as_bytes()).unwrap();
+        }
+
+        fn rename(&mut self) {
+            self.rotations += 1;
+            std::fs::rename(self.log(), self.dir.path().join(format!("0.log.{:03}", self.rotations)))
+                .unwrap();
+        }
+
+        fn rotate(&mut self) {
+            self.rename();
+            self.file = File::create(self.log()).unwrap();
+        }
+    }
+
+    fn numbers(range: std::ops::Range<u32>) -> String {
+        range.map(|number| format!("{number}\n")).collect()
+    }
+
     #[tokio::test]
-    async fn tail_sends_the_requested_number_of_lines() {
-        let path = std::env::temp_dir().join(format!("skep-log-{}-{}", std::process::id(), unique_number()));
-        std::fs::write(&path, TEXT).unwrap();
-        let (tx, mut rx) = mpsc::channel(8);
-        let o = Options { tail: Some(2), ..Options::default() };
-        let (file, mut left) = (File::open(&path).await.unwrap(), usize::MAX);
-        assert!(send_file(file, &path, &o, &tx, &mut left, false, &|| true).await.unwrap());
-        assert_eq!(rx.recv().await.unwrap(), "half\n");
-        drop(tx);
-        assert_eq!(rx.recv().await, None);
-        std::fs::remove_file(path).unwrap();
+    async fn the_last_lines_may_be_in_rotated_files() {
+        let mut runtime = Runtime::start();
+        for part in [0..5000, 5000..5002] {
+            runtime.write(part);
+            runtime.rotate();
+        }
+        for is_renamed in [false, true] {
+            if is_renamed {
+                runtime.rename();
+            }
+            for tail in [0, 1, 2, 3, 4000, 6000] {
+                let text = read_log(runtime.log(), Options { tail: Some(tail), ..Options::default() }).await;
+                assert!(text == numbers(5002_u32.saturating_sub(tail as u32)..5002), "{tail} {is_renamed}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_follower_gets_each_line_once_however_the_log_is_rotated() {
+        let mut runtime = Runtime::start();
+        runtime.write(0..1);
+        runtime.rotate();
+        runtime.write(1..2);
+        let mut reader = Reader::open(runtime.log(), Options { follow: true, ..Options::default() }).unwrap();
+        let mut expect =
+            |lines, rest| assert_eq!(reader.read().unwrap(), (numbers(lines).into_bytes(), rest));
+        expect(0..2, Rest::End);
+        // The follower is three files behind.
+        for number in 2..5 {
+            runtime.write(number..number + 1);
+            runtime.rotate();
+        }
+        expect(2..3, Rest::NewFile);
+        expect(3..5, Rest::End);
+        // The runtime goes on with the old file, even after it has created the new one.
+        runtime.rename();
+        runtime.write(5..6);
+        expect(5..6, Rest::End);
+        let next = File::create(runtime.log()).unwrap();
+        expect(0..0, Rest::NewFile);
+        runtime.write(6..7);
+        runtime.file = next;
+        runtime.write(7..8);
+        expect(6..8, Rest::End);
+        // Somebody deletes the log.
+        std::fs::remove_file(runtime.log()).unwrap();
+        runtime.file = File::create(runtime.log()).unwrap();
+        runtime.write(8..9);
+        expect(0..0, Rest::NewFile);
+        expect(8..9, Rest::End);
+    }
+
+    #[tokio::test]
+    async fn a_follower_gets_new_lines_until_the_container_has_ended() {
+        let mut runtime = Runtime::start();
+        let ((tx, mut rx), (end, ended)) = (mpsc::channel(1), tokio::sync::oneshot::channel::<()>());
+        let (log, options) = (runtime.log(), Options { follow: true, ..Options::default() });
+        tokio::spawn(async move { send(log, options, tx, &Writes::default(), ended.map(drop)).await });
+        for number in 0..4 {
+            runtime.write(number..number + 1);
+            assert_eq!(rx.recv().await.unwrap(), numbers(number..number + 1));
+            if number == 1 {
+                runtime.rotate();
+            }
+        }
+        drop(end);
+        runtime.write(4..5);
+        assert_eq!([rx.recv().await, rx.recv().await], [Some("4\n".into()), None]);
     }
 
     #[tokio::test]
@@ -361,8 +336,8 @@ mod tests {
             ("-07:00", ".000000000-07:00"),
             (".123456789+02:00", ".123456789+02:00"),
         ] {
-            let mut out = BytesMut::new();
-            write_time(&mut out, &format!("2026-01-01T00:00:02{written}"));
+            let mut out = Vec::new();
+            reader::write_time(&mut out, &format!("2026-01-01T00:00:02{written}"));
             assert_eq!(out, format!("2026-01-01T00:00:02{shown}").as_bytes());
         }
     }

@@ -89,6 +89,10 @@ pub struct PodSnapshot {
     pub kill_at: Option<Timestamp>,
 }
 
+fn running_ids(pod: &ObservedPod) -> impl Iterator<Item = &String> {
+    pod.containers.iter().filter(|c| c.state == State::Running).map(|c| &c.id)
+}
+
 /// Worker of one pod.
 pub struct Worker {
     cx: Context,
@@ -483,12 +487,16 @@ impl Worker {
         self.write(&p, now);
         let grace = SignedDuration::from_secs(rules::termination_grace(&self.pod, &self.state));
         let stopping_since = p.stopping_since.filter(|_| self.observed.any_sandbox_ready());
+        let is_same = running_ids(&self.snapshot.read().observed).eq(running_ids(&self.observed));
         *self.snapshot.write() = PodSnapshot {
             kill_at: stopping_since.and_then(|since| since.checked_add(grace).ok()),
             pod: with_status(&self.raw, &p.status),
             observed: self.observed.clone(),
             is_terminating: self.view(now).is_terminating(),
         };
+        if !is_same {
+            self.cx.running_changed.notify_waiters();
+        }
         self.forget_containers();
 
         let mut wake = now + SignedDuration::from_secs(60);

@@ -41,6 +41,8 @@ fn context(dir: &Path) -> Context {
         probes: Arc::default(),
         counters: Arc::default(),
         pressure: NodePressure::default(),
+        running_changed: Arc::default(),
+        log_writes: Default::default(),
         shutdown: tokio::sync::watch::channel(false).1,
         began: Instant::now(),
         rt,
