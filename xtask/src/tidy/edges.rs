@@ -49,6 +49,7 @@ const FOREIGN: &[(&[&str], &[&str], &str)] = &[
         &["tokio", "hyper", "aya", "k8s-openapi", "tonic"],
         "containerd starts it for each pod, so it must be small",
     ),
+    (&["skep-shim"], &["hyper", "aya", "k8s-openapi", "tonic"], "each pod has one, so it must be small"),
     (&["skep-scheduler", "skep-controllers"], &["openraft", "sled"], "only the API server uses the store"),
     (
         &["skep-dataplane"],

@@ -25,9 +25,13 @@ pub const BINARIES: &[(&str, &str)] = &[
     ("skep-kubectl", "kubectl-skep"),
 ];
 /// Statically linked packages and their binaries: they run in images without a C library, and the CNI plugin also on machines that got
-/// it from the agent's image.
-pub const STATIC: &[(&str, &str)] =
-    &[("skep-images", "skep-pause"), ("skep-images", "skep-demo"), ("skep-cni", "skep-cni")];
+/// it from the agent's image. The shim starts sooner that way, and needs less memory for each pod.
+pub const STATIC: &[(&str, &str)] = &[
+    ("skep-images", "skep-pause"),
+    ("skep-images", "skep-demo"),
+    ("skep-cni", "skep-cni"),
+    ("skep-shim", "containerd-shim-skep"),
+];
 /// The compiler's flag for those.
 pub const STATIC_FLAG: &str = "-Ctarget-feature=+crt-static";
 
@@ -171,12 +175,12 @@ pub fn release_flags(layout: &Layout) -> Result<Vec<String>> {
     Ok(Prefixes::of_checkout(&layout.root, &layout.target)?.flags().collect())
 }
 
-/// Builds the programs of the pause and demo images and the CNI plugin, which are linked statically.
+/// Builds the programs of the pause and demo images, the CNI plugin and the shim, which are linked statically.
 ///
 /// # Errors
 /// When cargo fails.
 pub fn build_static(layout: &Layout) -> Result<()> {
-    eprintln!("... building the CNI plugin and the programs of the pause and demo images (static)");
+    eprintln!("... building the shim, the CNI plugin and the programs of the pause and demo images (static)");
     let mut build = static_cargo(layout, "build")?;
     passthrough(build.args(selection(STATIC)))?;
     for (_, binary) in STATIC {
