@@ -30,6 +30,14 @@ impl Footprint {
         })
     }
 
+    /// The memory of the containers whose program has this name, with the kernel's memory in the cgroups of pods, in MiB.
+    pub(super) fn memory_of_containers(&self, program: &str) -> Result<f64> {
+        let below = |dir: &PathBuf| dir.join("kubepods");
+        let pods =
+            Footprint { unified: below(&self.unified), cgroups: self.cgroups.iter().map(below).collect() };
+        Ok(self.memory_by_program()?.get(program).unwrap_or(&0.0) + mib(pods.kernel_memory()?))
+    }
+
     /// The proportional set size of each program, and the kernel's memory, in MiB.
     pub(super) fn memory_by_program(&self) -> Result<BTreeMap<String, f64>> {
         let mut all = BTreeMap::from([("kernel".to_owned(), mib(self.kernel_memory()?))]);

@@ -1,7 +1,7 @@
 //! One machine with Skep, and one with k3s: the time until a Service answers, the start of many pods, and the idle node.
 //!
-//! Both have the same containerd, runc and pods, and serve DNS and resource metrics. Only one of them runs at a time, because processes
-//! of both would share the pages of these programs.
+//! Both have the same containerd and pods, and serve DNS and resource metrics. Each has its default shim and OCI runtime; many pods also
+//! start on a k3s with crun. Only one of them runs at a time, because processes of both would share the pages of these programs.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -29,6 +29,10 @@ const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
 const NODE_PORT: u16 = 30080;
 const IDLE_PODS: u64 = 10;
 const MANY_PODS: u64 = 50;
+/// The default of `--max-pods` in both. It includes the pods of k3s itself.
+const FULL: u64 = 110;
+/// The program of the pods' containers.
+const DEMO: &str = "skep-demo";
 /// Time after the start of the pods until the idle node is measured.
 const SETTLING: Duration = Duration::from_secs(90);
 /// Duration of a round on the idle node.
@@ -40,16 +44,18 @@ const TIMEOUT: Duration = Duration::from_secs(300);
 enum Part {
     /// The start, a restart, and the start of many pods.
     Starts,
-    /// Memory, CPU time and writes.
+    /// Memory, CPU time and writes with few pods, and memory with a full node.
     Idle,
 }
 
 impl Part {
     /// Names and units of the values of a round.
-    fn measures(self) -> [(&'static str, &'static str); 3] {
+    fn measures(self) -> &'static [(&'static str, &'static str)] {
         match self {
-            Self::Starts => [("start", "s"), ("restart", "s"), ("50 pods", "s")],
-            Self::Idle => [("memory", "MiB"), ("idle CPU", "%"), ("writes", "MB/day")],
+            Self::Starts => &[("start", "s"), ("restart", "s"), ("50 pods", "s")],
+            Self::Idle => {
+                &[("memory", "MiB"), ("idle CPU", "%"), ("writes", "MB/day"), ("memory, 110 pods", "MiB")]
+            }
         }
     }
 }
@@ -60,26 +66,31 @@ pub(super) fn run(context: &BenchContext<'_>, figures: &mut Vec<Figure>) -> Resu
     let k3s = K3s::find(against.context(kubernetes::NO_FOLDER)?, true)?;
     prereq::kernel_ready()?;
     prereq::ensure(&[prereq::RUN, prereq::OTHER_PLUGIN, kubernetes::IPTABLES])?;
+    containerd::usable_crun(containerd::installed()?.1).context("Skep and one k3s should run with crun")?;
+    let with_crun = K3s { uses_crun: true, ..k3s.clone() };
     selection.build(layout)?;
     let scratch = Scratch::new(layout, "node")?;
     let machine = |k3s| Machine::new(layout, &scratch.dir.join("cluster"), k3s);
     let rounds = selection.rounds.unwrap_or(floors::ROUNDS);
     for part in parts {
-        let (mut ours, mut theirs) = (Vec::new(), Vec::new());
+        let (mut ours, mut theirs, mut beside_crun) = (Vec::new(), Vec::new(), Vec::new());
         if part == Part::Idle {
             ours = machine(None)?.idle(rounds, figures)?;
             theirs = machine(Some(&k3s))?.idle(rounds, figures)?;
         } else {
             for _ in 0..rounds {
-                ours.push(machine(None)?.starts()?);
-                theirs.push(machine(Some(&k3s))?.starts()?);
+                let own @ [.., pods] = machine(None)?.starts()?;
+                ours.push(own.to_vec());
+                theirs.push(machine(Some(&k3s))?.starts()?.to_vec());
+                beside_crun.push([pods, machine(Some(&with_crun))?.starts()?[2]]);
             }
         }
-        for (at, (name, unit)) in part.measures().into_iter().enumerate() {
+        for (at, (name, unit)) in part.measures().iter().enumerate() {
             let pairs: Vec<_> =
                 ours.iter().zip(&theirs).map(|(ours, theirs)| [ours[at], theirs[at]]).collect();
             figures.extend(Figure::comparison(&format!("node: {name}"), "k3s", unit, &pairs));
         }
+        figures.extend(Figure::comparison("node: 50 pods, both on crun", "k3s", "s", &beside_crun));
     }
     Ok(())
 }
@@ -108,7 +119,7 @@ impl<'a> Machine<'a> {
     }
 
     fn name(&self) -> &'static str {
-        if self.k3s.is_some() { "k3s" } else { "Skep" }
+        self.k3s.map_or("Skep", |k3s| if k3s.uses_crun { "k3s with crun" } else { "k3s" })
     }
 
     /// Leaves what a reboot leaves: the files, but no process, pod, interface or eBPF program.
@@ -200,32 +211,47 @@ impl<'a> Machine<'a> {
         Ok([start, restart, pods])
     }
 
-    /// The rounds of [`Part::Idle`]. Adds the memory of each program to `figures`.
-    fn idle(self, rounds: usize, figures: &mut Vec<Figure>) -> Result<Vec<[f64; 3]>> {
+    /// The rounds of [`Part::Idle`]. Adds the memory of each program to `figures`, and what a further pod costs.
+    fn idle(self, rounds: usize, figures: &mut Vec<Figure>) -> Result<Vec<Vec<f64>>> {
         let step = Step::begin(format!("{}: an idle node with {IDLE_PODS} pods", self.name()));
         let (api, _) = self.boot(true)?;
         self.deploy(&api, "idle", IDLE_PODS - 1)?;
         self.await_complete(&api)?;
+        let further = FULL - api.list("/api/v1/pods")?.len() as u64;
         drop(api);
         thread::sleep(SETTLING);
         let node = Footprint::of(&self.config, self.config.node("1")?)?;
-        let round = |round: usize| -> Result<[f64; 3]> {
+        let round = |round: usize| -> Result<Vec<f64>> {
             step.note(&format!("{round} of {rounds}"));
             let (cpu, written, begun) = (node.cpu_seconds()?, node.written()?, Instant::now());
             thread::sleep(WINDOW);
             let (cpu, written) = (node.cpu_seconds()? - cpu, node.written()?.saturating_sub(written) as f64);
             let seconds = begun.elapsed().as_secs_f64();
-            Ok([
+            Ok(vec![
                 node.memory_by_program()?.values().sum(),
                 cpu / seconds * 100.0,
                 written / seconds * 86_400.0 / 1e6,
             ])
         };
-        let values = (1..=rounds).map(round).collect::<Result<_>>()?;
-        let figure = |(program, mib)| {
-            Figure::new(&format!("{}, memory of {program}", self.name()), mib, "MiB", Goal::None)
+        let mut values: Vec<_> = (1..=rounds).map(round).collect::<Result<_>>()?;
+        let figure =
+            |name: &str, mib| Figure::new(&format!("{}, {name}", self.name()), mib, "MiB", Goal::None);
+        let mut beyond_containers = |pods: u64| -> Result<f64> {
+            let programs = node.memory_by_program()?;
+            figures.extend(programs.iter().map(|(name, mib)| figure(&format!("{pods} pods: {name}"), *mib)));
+            Ok(programs.values().sum::<f64>() - node.memory_of_containers(DEMO)?)
         };
-        figures.extend(node.memory_by_program()?.into_iter().map(figure));
+        let with_few = beyond_containers(IDLE_PODS)?;
+
+        step.note(&format!("filling it with {FULL} pods"));
+        self.deploy(&Api::open(&self.config.kubeconfig())?, "full", further)?;
+        thread::sleep(SETTLING);
+        for round in &mut values {
+            round.push(node.memory_by_program()?.values().sum());
+            thread::sleep(WINDOW / 6);
+        }
+        let per_pod = (beyond_containers(FULL)? - with_few) / further as f64;
+        figures.push(figure("a pod beyond its container", per_pod));
         step.done("");
         Ok(values)
     }

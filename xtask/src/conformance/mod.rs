@@ -55,6 +55,9 @@ pub struct ConformanceArgs {
     /// Run the nodes with CRI-O instead of containerd: a folder with `crio` and `pinns`. The results have a record of their own.
     #[arg(long, value_name = "DIR", conflicts_with_all = ["against", "group"])]
     crio: Option<PathBuf>,
+    /// Use the containerd and the OCI runtime on PATH also if they are too old for some tests.
+    #[arg(long, requires = "no_ledger", conflicts_with_all = ["against", "crio", "emulate"])]
+    installed_runtime: bool,
     /// Run a few tests, selected by --focus, on an emulated Debian machine, whose kernel has `dummy` interfaces. The machine is
     /// slow, and has only the images `pause`, `busybox` and `agnhost`.
     #[arg(long, requires = "focus", conflicts_with_all = [
@@ -145,7 +148,7 @@ pub fn run(layout: &Layout, args: &ConformanceArgs) -> Result<ExitCode> {
         .and_then(|()| prereq::ensure(&prerequisites(args, programs.is_some())))
         .map_err(CannotRun::because)?;
     let tests_nodes = !matches!(args.group, Group::NetworkPolicy | Group::Gateway) && args.role.is_none();
-    if tests_nodes && crio.is_none() && !args.emulate {
+    if tests_nodes && crio.is_none() && !args.emulate && !args.installed_runtime {
         runtime::ensure_recent(layout, args.group).map_err(CannotRun::because)?;
     }
     let reports = std::path::absolute(named_dir.with_extension("reports"))?;

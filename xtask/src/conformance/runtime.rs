@@ -1,4 +1,4 @@
-//! Provides the containerd and the runc that the suite's tests of nodes need.
+//! Provides the containerd and the OCI runtime that the suite's tests of nodes need.
 
 use std::env;
 use std::os::unix::process::CommandExt;
@@ -19,7 +19,11 @@ type Program = (&'static str, Version, fn(&Layout) -> Result<PathBuf>);
 /// The first version with image volumes.
 const CONTAINERD: Program =
     ("containerd", Version(2, 1), |layout| Ok(unpacked(layout, "sid", &["containerd"])?.join("usr/bin")));
-/// The first version with user namespaces. Debian's recent builds need a newer C library.
+/// A version that this containerd can use, and that has user namespaces. Debian's recent builds need a newer C library.
+const CRUN: Program = ("crun", Version(1, 15), |layout| {
+    Ok(conda::install(&layout.tools(), "crun", &["crun=1.27"])?.join("bin"))
+});
+/// The first version with user namespaces, for machines that crun refuses.
 const RUNC: Program = ("runc", Version(1, 2), |layout| {
     Ok(conda::install(&layout.tools(), "runc", &["runc=1.4.1"])?.join("bin"))
 });
@@ -35,7 +39,7 @@ fn is_at_least(program: &Path, needed: Version) -> bool {
 /// When a download fails, or its program does not run on this machine.
 pub(super) fn ensure_recent(layout: &Layout, group: Group) -> Result<()> {
     let mut folders = Vec::new();
-    let programs = [CONTAINERD].into_iter().chain((group == Group::Extended).then_some(RUNC));
+    let programs = [CONTAINERD, CRUN].into_iter().chain((group == Group::Extended).then_some(RUNC));
     for (name, needed @ Version(major, minor), download) in programs {
         if which(name).is_some_and(|program| is_at_least(&program, needed)) {
             continue;

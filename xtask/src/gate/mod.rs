@@ -214,7 +214,7 @@ pub const GROUPS: &[Group] = &[
     part("debian", "the package on one machine of each Debian release", groups::debian),
     part("three-servers", "three machines form a cluster, and one loses its power", groups::three_servers),
     part("crowded", "machines with firewalld, Docker, WireGuard and NFS", groups::crowded),
-    part("runtimes", "crun and a machine's own containerd", groups::runtimes),
+    part("runtimes", "crun, runc and a machine's own containerd", groups::runtimes),
     part("power", "a machine loses its power and starts with wrong clocks", groups::power),
     part("small", "a machine with 384 MiB serves a site", groups::small),
     part("restore", "a lost machine is rebuilt from S3 by the manual", groups::restore),

@@ -33,10 +33,13 @@ const OVERLAY: &str = r#"mkdir -p "$1/upper" "$1/work" &&
 mount -t overlay overlay -o "lowerdir=/etc,upperdir=$1/upper,workdir=$1/work" /etc && shift && exec "$@""#;
 
 /// The programs of k3s in the folder of `--against`.
+#[derive(Clone)]
 pub(crate) struct K3s {
     pub(crate) folder: PathBuf,
     /// Whether the cluster runs CoreDNS and metrics-server, whose work Skep does without pods.
-    has_add_ons: bool,
+    pub(crate) has_add_ons: bool,
+    /// Whether its pods run with crun instead of its default, runc.
+    pub(crate) uses_crun: bool,
 }
 
 impl K3s {
@@ -46,7 +49,7 @@ impl K3s {
         let folder = super::folder_with(folder, &files.collect::<Vec<_>>())?;
         let version = text(command(folder.join(PROGRAM)).arg("--version"))?;
         eprintln!("ok  {}", version.lines().next().unwrap_or_default());
-        Ok(K3s { folder, has_add_ons })
+        Ok(K3s { folder, has_add_ons, uses_crun: false })
     }
 
     /// Starts containerd and k3s on all nodes of a prepared cluster. Returns when the API server is ready.
@@ -84,7 +87,8 @@ impl K3s {
     }
 
     fn launch(&self, config: &Config, node: &Node, layout: &Layout) -> Result<Process> {
-        start(&kubelet::CONTAINERD, config, node, layout)?;
+        let runtime = if self.uses_crun { &kubelet::CONTAINERD_WITH_CRUN } else { &kubelet::CONTAINERD };
+        start(runtime, config, node, layout)?;
         let (dir, name) = (config.node_dir(node), process_name(PROGRAM, node));
         let (data, cni) = (dir.join(PROGRAM), dir.join("cni"));
         plugin::copy_programs(config, node, PLUGINS)?;

@@ -7,6 +7,7 @@ use std::process::Command;
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
 
+use crate::cluster::containerd::Runtime;
 use crate::cluster::program::{self, Program, process_name};
 use crate::cluster::{Config, Node, containerd};
 use crate::kernel;
@@ -37,15 +38,22 @@ mount -t tmpfs tmpfs /var/log && mount --make-rshared / && exec "$@""#;
 
 /// containerd with these directories. They last as long as it, its containers and the kubelet.
 pub(super) const CONTAINERD: Program = Program {
-    command: |config, node, _| {
-        let inner = containerd::prepare(config, node)?;
-        let mut outer = command("unshare");
-        outer.args(["--mount", "sh", "-c", MOUNT, "sh"]);
-        outer.arg(config.node_dir(node)).arg(config.run_dir()).arg(&config.name).arg(inner.get_program());
-        Ok(wrapped(outer, inner.get_args(), &inner))
-    },
+    command: |config, node, _| containerd_with(config, node, Runtime::Runc),
     ..program::CONTAINERD
 };
+/// The same with crun in place of runc.
+pub(super) const CONTAINERD_WITH_CRUN: Program = Program {
+    command: |config, node, _| containerd_with(config, node, Runtime::Crun),
+    ..program::CONTAINERD
+};
+
+fn containerd_with(config: &Config, node: &Node, runtime: Runtime<'_>) -> Result<Command> {
+    let inner = containerd::prepare(config, node, runtime)?;
+    let mut outer = command("unshare");
+    outer.args(["--mount", "sh", "-c", MOUNT, "sh"]);
+    outer.arg(config.node_dir(node)).arg(config.run_dir()).arg(&config.name).arg(inner.get_program());
+    Ok(wrapped(outer, inner.get_args(), &inner))
+}
 
 /// The command line of a node's kubelet, whose containerd runs. `program` is its file.
 pub(super) fn command_line(

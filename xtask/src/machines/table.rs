@@ -100,15 +100,14 @@ pub const SMALL: Suite = Suite {
     ..plain("bookworm", "Debian 12 with 384 MiB", true)
 };
 
-/// A machine with a second OCI runtime.
-pub const WITH_CRUN: Suite =
-    Suite { name: "crun", system: "crun", more: &["crun"], ..plain("bookworm", "Debian 12 with crun", true) };
+/// A machine whose runtimes are changed.
+pub const RUNTIMES: Suite = Suite { name: "runtimes", ..plain("bookworm", "Debian 12", true) };
 
 /// A machine for CRI-O, whose default runtime is crun. Podman loads images, and depends on the rest of what CRI-O needs.
 pub const WITH_PODMAN: Suite = Suite {
     name: "podman",
     system: "podman",
-    more: &["crun", "podman"],
+    more: &["podman"],
     disabled: &["containerd"],
     ..plain("trixie", "Debian 13 with Podman", true)
 };
@@ -151,6 +150,7 @@ pub const PACKAGES: &[&str] = &[
     "iproute2",
     "curl",
     "containerd",
+    "crun",
     "runc",
     // The only program in the initramfs.
     "busybox-static",

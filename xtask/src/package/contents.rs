@@ -20,7 +20,7 @@ use crate::run::{captured, command, text};
 /// Programs in `/usr/bin`.
 pub(crate) const PROGRAMS: &[&str] = &["skep", "skep-server", "skep-agent", "skep-dns", "kubectl-skep"];
 /// Files of the agent in `/usr/lib/skep`.
-const LIBRARY: &[&str] = &["skep-cni", "skep-ebpf.o"];
+const LIBRARY: &[&str] = &["containerd-shim-skep", "skep-cni", "skep-ebpf.o"];
 /// Files of the folder `node-agent/cli/install/packaging/`, and where they are installed.
 const FILES: &[(&str, &str)] = &[
     ("config.yaml", "etc/skep/config.yaml"),

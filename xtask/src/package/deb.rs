@@ -67,8 +67,8 @@ fn control(package: &Package, libc: &str, kibibytes: u64) -> String {
     };
     format!(
         "Package: skep\nVersion: {}\nArchitecture: {}\nMaintainer: {}\nInstalled-Size: {kibibytes}\n\
-         Depends: libc6 (>= {libc}), containerd (>= 1.6) | containerd.io | cri-o, runc | crun | containerd.io | cri-o, \
-         iproute2\nRecommends: ca-certificates, nftables\nSection: admin\nPriority: optional\n{homepage}\
+         Depends: libc6 (>= {libc}), crun | runc | containerd.io | cri-o, containerd (>= 1.6) | containerd.io | cri-o, \
+         iproute2\nRecommends: ca-certificates, crun, nftables\nSection: admin\nPriority: optional\n{homepage}\
          Description: {}\n {}\n",
         super::VERSION,
         package.architecture.debian,

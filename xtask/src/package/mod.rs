@@ -236,7 +236,7 @@ fn write_rpm(package: &Package, layout: &Layout, to: &Path) -> Result<()> {
         "time": package.time,
         "compression": package.compression.level(),
         // Docker's containerd.io contains runc, and cri-o contains or needs such a program.
-        "requires": ["(containerd or containerd.io or cri-o)", "(runc or crun or containerd.io or cri-o)", "iproute", libc],
+        "requires": ["(containerd or containerd.io or cri-o)", "(crun or runc or containerd.io or cri-o)", "iproute", libc],
         "settings": contents::SETTINGS,
         "before_install": script(&layout.root, "deb/preinst")?,
         "after_install": script(&layout.root, "rpm/post")?,

@@ -1,4 +1,4 @@
-//! The node image: the package's files, with containerd, runc, kubectl and a shell from Debian's packages.
+//! The node image: the package's files, with containerd, crun, runc, kubectl and a shell from Debian's packages.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -27,10 +27,15 @@ const PACKAGES: &[(&str, &[&str])] = &[
     ("busybox", &["usr/bin/busybox"]),
     ("ca-certificates", &[]),
     ("containerd", &["usr/bin/containerd", "usr/bin/containerd-shim-runc-v2", "usr/bin/ctr"]),
+    ("crun", &["usr/bin/crun"]),
     ("kubectl", &["usr/bin/kubectl"]),
+    ("libblake3-0", &[]),
     ("libc6", &[]),
+    ("libcap2", &[]),
     ("libgcc-s1", &[]),
+    ("libjson-c5", &[]),
     ("libseccomp2", &[]),
+    ("libsystemd0", &[]),
     ("runc", &["usr/sbin/runc"]),
 ];
 /// The commands of BusyBox that get a link. Its `ip` cannot create the interfaces that `skep check` tries.
@@ -143,7 +148,8 @@ fn debian(layout: &Layout, architecture: Architecture) -> Result<Derived> {
 }
 
 fn download(architecture: Architecture, tree: &Path) -> Result<()> {
-    let step = Step::begin(format!("downloading containerd, runc and kubectl for {}", architecture.debian));
+    let step =
+        Step::begin(format!("downloading containerd, crun, runc and kubectl for {}", architecture.debian));
     let work = tree.join("download");
     let suite = Suite::of(&work.join("apt"), SUITE, architecture)?;
     for (package, programs) in PACKAGES {

@@ -14,12 +14,13 @@ use crate::run::{captured, cargo, command, passthrough, text, which};
 use crate::{gate, helm, oci, package};
 
 /// The crates that users give to `cargo install`, each with its program.
-const CRATES: [(&str, &str); 6] = [
+const CRATES: [(&str, &str); 7] = [
     ("skep", "skep"),
     ("skep-server", "skep-server"),
     ("skep-agent", "skep-agent"),
     ("skep-dns", "skep-dns"),
     ("skep-cni", "skep-cni"),
+    ("skep-shim", "containerd-shim-skep"),
     ("skep-kubectl", "kubectl-skep"),
 ];
 

@@ -76,8 +76,14 @@ pub const RUN: &[Prerequisite] = &[
         is_present: || which("containerd").is_some() && which("ctr").is_some(),
     },
     Prerequisite {
-        name: "runc",
+        name: "crun",
         why: "starts the containers for containerd",
+        package: "crun",
+        is_present: || which("crun").is_some(),
+    },
+    Prerequisite {
+        name: "runc",
+        why: "starts the containers where crun cannot, and those of other clusters",
         package: "runc",
         is_present: || which("runc").is_some(),
     },

@@ -143,7 +143,7 @@ archive)
     if [ -e "$root/etc/skep/config.yaml" ]; then set -- --exclude=etc/skep/config.yaml; fi
     tar --extract --gzip --file "$work/$file" --directory "$root/" --no-overwrite-dir --keep-directory-symlink "$@"
     [ -n "$root" ] || after_unpacking
-    echo "The archive brings no dependencies: a node also needs containerd, runc and iproute2."
+    echo "The archive brings no dependencies: a node also needs containerd, crun or runc, and iproute2."
     ;;
 esac </dev/null
 

@@ -40,7 +40,7 @@ tasks() {
 }
 
 is_kept() {
-    [ "$(readlink /run/skep/shim/*)" = /var/lib/skep/containerd/programs/containerd-shim-runc-v2 ] &&
+    [ "$(readlink /run/skep/shim/original)" = /var/lib/skep/containerd/programs/containerd-shim-runc-v2 ] &&
         cmp -s /usr/bin/containerd /var/lib/skep/containerd/programs/containerd
 }
 

@@ -6,6 +6,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 use skep_configuration::containerd::{Containerd, Version};
+use skep_configuration::{crun, shim};
 
 use super::config::{Config, Node};
 use super::{crio, daemons};
@@ -37,44 +38,93 @@ pub fn registries(config: &Config, node: &Node) -> PathBuf {
     config.node_dir(node).join("registries")
 }
 
+/// The programs that run the pods of a node.
+#[derive(Debug, Clone, Copy)]
+pub enum Runtime<'a> {
+    /// As on an installed node: Skep's shim and `loopback` plugin from this build, and crun where that works.
+    Skep(&'a Layout),
+    /// containerd's defaults, for the nodes of other clusters.
+    Runc,
+    /// The same with crun.
+    Crun,
+}
+
+impl Runtime<'_> {
+    /// A program of Skep's build, which earlier releases may lack.
+    fn program(self, name: &str) -> Option<PathBuf> {
+        let Runtime::Skep(layout) = self else { return None };
+        Some(layout.bin().join(name)).filter(|program| program.exists())
+    }
+}
+
+/// The crun on `PATH`, if it can run all pods of a containerd on this machine.
+///
+/// # Errors
+/// Why it cannot.
+pub fn usable_crun(version: Version) -> Result<PathBuf> {
+    let program = which("crun").context("crun is missing")?;
+    let hybrid = fs::read_to_string(crun::HYBRID_CONTROLLERS).unwrap_or_default();
+    crun::check(&text(command(&program).arg("--version"))?, version, false, &hybrid)?;
+    Ok(program)
+}
+
+/// The containerd on `PATH`, and its version.
+///
+/// # Errors
+/// When it is missing.
+pub fn installed() -> Result<(PathBuf, Version)> {
+    let program = which("containerd").context("containerd is missing: install the package containerd")?;
+    let output = text(command(&program).arg("--version"))?;
+    let version =
+        Version::parse(&output).with_context(|| format!("containerd has an unknown version: {output}"))?;
+    Ok((program, version))
+}
+
 /// Configuration of a node's containerd.
-#[must_use]
-pub fn config_toml(config: &Config, node: &Node, version: Version) -> String {
+fn config_toml(config: &Config, node: &Node, version: Version, runtime: Runtime<'_>) -> Result<String> {
+    let crun = match runtime {
+        Runtime::Skep(_) => usable_crun(version).ok(),
+        Runtime::Runc => None,
+        Runtime::Crun => Some(usable_crun(version)?),
+    };
     let settings = Containerd {
+        prefers_crun: crun.is_some(),
+        crun,
+        has_own_shim: runtime.program(shim::OWN).is_some(),
         registries: Some(registries(config, node)),
         // These clusters also run on machines that are containers themselves.
         restricted: true,
         private_namespaces: true,
         ..Containerd::of(&daemons::paths(config, node))
     };
-    settings.config(version)
+    Ok(settings.config(version))
 }
 
 /// Writes containerd's configuration and returns its command line. The agent writes the network configuration when it is ready.
 ///
 /// # Errors
 /// When a file cannot be written, or containerd or the `loopback` plugin is missing.
-pub fn prepare(config: &Config, node: &Node) -> Result<Command> {
+pub fn prepare(config: &Config, node: &Node, runtime: Runtime<'_>) -> Result<Command> {
     let dir = config.node_dir(node);
     let (bin, conf) = (dir.join("cni/bin"), dir.join("cni/net.d"));
     for dir in [&bin, &conf, &config.node_run(node)] {
         fs::create_dir_all(dir).with_context(|| format!("{}", dir.display()))?;
     }
-    let loopback = loopback_plugin()
+    let loopback = runtime
+        .program("skep-cni")
+        .or_else(loopback_plugin)
         .context("the CNI plugin `loopback` is missing: install containernetworking-plugins")?;
     file::copy(&loopback, &bin.join("loopback"))?;
     let file = dir.join("containerd.toml");
-    let program = which("containerd").context("containerd is missing: install the package containerd")?;
-    let output = text(command(&program).arg("--version"))?;
-    let version =
-        Version::parse(&output).with_context(|| format!("containerd has an unknown version: {output}"))?;
-    fs::write(&file, config_toml(config, node, version))?;
+    let (program, version) = installed()?;
+    fs::write(&file, config_toml(config, node, version, runtime)?)?;
     let mut start = command(&program);
     start.arg("--config").arg(file);
-    // The shim of the same release comes first.
-    let own = program.parent().map(Path::to_path_buf).unwrap_or_default();
+    // The shim must be of the same release.
+    let (links, of_containerd) = (dir.join("shim"), program.with_file_name(shim::OF_CONTAINERD));
+    shim::link(&links, &of_containerd, runtime.program(shim::OWN).as_deref())?;
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let dirs = [own]
+    let dirs = [links]
         .into_iter()
         .chain(std::env::split_paths(&path))
         .chain(["/usr/sbin", "/sbin"].map(PathBuf::from));
@@ -194,7 +244,8 @@ mod tests {
         let one = Config::new(Path::new("/a/one")).unwrap();
         let two = Config { name: "two".into(), ..Config::new(Path::new("/a/two")).unwrap() };
         let paths = |config: &Config| -> Vec<String> {
-            config_toml(config, &config.nodes[0], VERSION)
+            config_toml(config, &config.nodes[0], VERSION, Runtime::Runc)
+                .unwrap()
                 .lines()
                 .filter(|line| line.contains("\"/"))
                 .map(str::to_owned)
@@ -204,7 +255,7 @@ mod tests {
         assert_eq!(first.len(), 8);
         assert!(first.iter().zip(&second).all(|(a, b)| a != b), "{first:?} {second:?}");
         let nodes = one.with_agents(2, "10.245.0.0/24".parse().unwrap(), 1).unwrap();
-        let of = |node: usize| config_toml(&nodes, &nodes.nodes[node], VERSION);
+        let of = |node: usize| config_toml(&nodes, &nodes.nodes[node], VERSION, Runtime::Runc).unwrap();
         assert_ne!(of(0), of(1));
     }
 

@@ -32,7 +32,7 @@ pub struct Program {
 pub const CONTAINERD: Program = Program {
     name: "containerd",
     built: false,
-    command: |config, node, _| containerd::prepare(config, node),
+    command: |config, node, layout| containerd::prepare(config, node, containerd::Runtime::Skep(layout)),
     ready: containerd::is_ready,
 };
 

@@ -997,8 +997,8 @@ runs_pod() {
     same "the answer" "$1" curl --silent --show-error --max-time 30 "http://$(kubectl get pod "$1" --output 'jsonpath={.status.podIP}'):8080/"
 }
 
-# runs_in_crun ROOT: crun has a running container in this directory of its state.
-runs_in_crun() { [[ $(crun --root "$1/k8s.io" list) == *running* ]] || fail "crun runs no container: $(ls -R "$1")"; }
+# runs_in RUNTIME: this OCI runtime has a running container of the node.
+runs_in() { [[ $("$1" --root "/run/skep/$1/k8s.io" list) == *running* ]] || fail "$1 runs no container: $(ls -R "/run/skep/$1")"; }
 
 step_dockerd() {
     printf 'install %s /bin/false\n' tcp_diag udp_diag >/etc/modprobe.d/no-diag.conf
@@ -1036,10 +1036,21 @@ END
 
 step_container_of_host() { step_container "$1" --cgroupns host --volume /sys/fs/cgroup:/sys/fs/cgroup:rw; }
 
-step_crun() {
-    kubectl create --filename - <<<'{"apiVersion": "node.k8s.io/v1", "kind": "RuntimeClass", "metadata": {"name": "crun"}, "handler": "crun"}'
-    runs_pod first '"runtimeClassName": "crun"'
-    runs_in_crun /run/skep/crun
+step_default_runtime() {
+    runs_pod plain
+    runs_in crun
+    pgrep -x skep-shim && ! pgrep -x skep-pause || fail "the pod has a pause container: $(ps -e --forest)"
+    await 120 "the pod's usage" kubectl top pod plain
+    kubectl run greedy --image=localhost/imported:1 --restart=Never --override-type=strategic \
+        --overrides='{"spec": {"containers": [{"name": "greedy", "resources": {"limits": {"memory": "16Mi"}}}]}}' -- fill /dev/shm/a --mib 48
+    kubectl wait --for=jsonpath='{.status.phase}'=Failed pod/greedy --timeout=180s || pods_failed
+    same "the reason" OOMKilled kubectl get pod greedy --output 'jsonpath={.status.containerStatuses[0].state.terminated.reason}'
+}
+
+step_runc() {
+    kubectl create --filename - <<<'{"apiVersion": "node.k8s.io/v1", "kind": "RuntimeClass", "metadata": {"name": "runc"}, "handler": "runc"}'
+    runs_pod first '"runtimeClassName": "runc"'
+    runs_in runc
 }
 
 # The configuration is Debian's, but for the sandbox image, which cannot be pulled.
@@ -1068,7 +1079,7 @@ step_own_runtime() {
     skep init
     await_server 180
     runs_pod third
-    runs_in_crun /run/skep/runc
+    runs_in crun
 }
 
 # The configuration is CRI-O's default, but for the images, which cannot be pulled.

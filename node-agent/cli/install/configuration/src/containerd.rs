@@ -5,6 +5,10 @@ use std::path::{Path, PathBuf};
 
 /// The first line of the configuration.
 pub const HEADER: &str = "# Written by skep at each start of containerd: changes are lost.\n";
+/// The runtime handler with the fastest programs that work on a machine. It is the default, if it exists.
+pub const FASTEST: &str = "skep";
+/// The annotation by which the agent says that a pod needs no pause container. Skep's shim runs only pods for which it gets that.
+const NO_PAUSE: &str = "skep.dev/no-pause";
 /// Where Debian and the RPM distributions install CNI plugins, as a part of a list in TOML.
 const PLUGINS_OF_DISTRIBUTIONS: &str = r#""/usr/lib/cni", "/usr/libexec/cni""#;
 
@@ -57,8 +61,12 @@ pub struct Containerd {
     pub private_namespaces: bool,
     /// The program crun, if it is installed. It becomes the runtime handler `crun`.
     pub crun: Option<PathBuf>,
-    /// Whether runc is installed. If not, crun runs the containers of the default handler, too.
+    /// Whether that crun [can run all pods](crate::crun), and so runs those of the handler [`FASTEST`].
+    pub prefers_crun: bool,
+    /// Whether runc is installed. If not, crun runs the containers of all handlers.
     pub has_runc: bool,
+    /// Whether [Skep's shim](crate::shim) runs the pods of the handler [`FASTEST`].
+    pub has_own_shim: bool,
     /// Whether containers get labels of SELinux.
     pub selinux: bool,
 }
@@ -79,7 +87,9 @@ impl Containerd {
             restricted: false,
             private_namespaces: false,
             crun: None,
+            prefers_crun: false,
             has_runc: true,
+            has_own_shim: false,
             selinux: false,
         }
     }
@@ -133,23 +143,40 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.tracing.proc
 
     /// The runtime handlers, in the table of a plugin.
     fn handlers(&self, plugin: &str) -> String {
-        let default = self.handler(plugin, "runc", self.crun.as_deref().filter(|_| !self.has_runc));
-        let crun = self.crun.as_deref().map(|program| self.handler(plugin, "crun", Some(program)));
-        default + &crun.unwrap_or_default()
+        let runc = ("runc", self.crun.as_deref().filter(|_| !self.has_runc));
+        let crun = self.crun.as_deref().map(|program| ("crun", Some(program)));
+        let mut all = self.handler(plugin, "runc", runc, false);
+        all.extend(crun.map(|crun| self.handler(plugin, "crun", crun, false)));
+        let preferred = crun.filter(|_| self.prefers_crun);
+        if preferred.is_some() || self.has_own_shim {
+            all += &self.handler(plugin, FASTEST, preferred.unwrap_or(runc), self.has_own_shim);
+            all +=
+                &format!("  [plugins.\"{plugin}\".containerd]\n    default_runtime_name = \"{FASTEST}\"\n");
+        }
+        all
     }
 
-    /// A handler that runs runc, or another program with its command line.
-    fn handler(&self, plugin: &str, name: &str, program: Option<&Path>) -> String {
+    /// A handler. Its OCI runtime has a folder for its state, and is runc or another program with its command line. containerd records
+    /// these options with each sandbox, so running pods keep them.
+    fn handler(
+        &self,
+        plugin: &str,
+        name: &str,
+        (state, program): (&str, Option<&Path>),
+        has_own_shim: bool,
+    ) -> String {
+        let mark = has_own_shim.then(|| format!("    pod_annotations = [\"{NO_PAUSE}\"]\n"));
         format!(
             r#"  [plugins."{plugin}".containerd.runtimes.{name}]
     runtime_type = "io.containerd.runc.v2"
-    [plugins."{plugin}".containerd.runtimes.{name}.options]
+{}    [plugins."{plugin}".containerd.runtimes.{name}.options]
       SystemdCgroup = {}
       Root = {}
 {}"#,
+            mark.unwrap_or_default(),
             self.systemd_cgroup,
             // A directory of its own, because containers of other containerds are in the default one.
-            quoted(&self.state.with_file_name(name)),
+            quoted(&self.state.with_file_name(state)),
             program.map(|program| format!("      BinaryName = {}\n", quoted(program))).unwrap_or_default(),
         )
     }
@@ -288,6 +315,22 @@ mod tests {
         assert_eq!(programs(None, true), [false]);
         assert_eq!(programs(Some("/bin/crun"), true), [false, true]);
         assert_eq!(programs(Some("/bin/crun"), false), [true, true]);
+    }
+
+    #[test]
+    fn the_default_handler_has_the_fastest_programs_that_work() {
+        let default = |has_own_shim, prefers_crun| {
+            let crun = Some("/bin/crun".into());
+            let own = Containerd::of(&Paths::below(Path::new("/")).node());
+            let config = Containerd { crun, prefers_crun, has_own_shim, ..own }.config(Version(2, 1));
+            let (others, handler) = config.split_once("runtimes.skep]")?;
+            assert!(handler.contains("default_runtime_name = \"skep\"") && !others.contains(NO_PAUSE));
+            Some([NO_PAUSE, "\"/bin/crun\"", "skep/crun\""].map(|text| handler.contains(text)))
+        };
+        assert_eq!(default(false, false), None);
+        assert_eq!(default(false, true), Some([false, true, true]));
+        assert_eq!(default(true, false), Some([true, false, false]));
+        assert_eq!(default(true, true), Some([true, true, true]));
     }
 
     #[test]

@@ -3,12 +3,14 @@
 pub mod cluster;
 pub mod commands;
 pub mod containerd;
+pub mod crun;
 pub mod files;
 pub mod hardening;
 pub mod paths;
 pub mod proxy;
 pub mod registries;
 pub mod settings;
+pub mod shim;
 pub mod text;
 
 pub use cluster::{Cluster, Node};

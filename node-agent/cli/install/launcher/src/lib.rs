@@ -4,7 +4,7 @@ pub mod containerd;
 mod dns_user;
 pub mod upgrade;
 
-use self::containerd::{logins, loopback, takeover};
+use self::containerd::{logins, loopback, own_shim, takeover};
 use anyhow::{Context, Result, bail};
 use skep_base::addresses;
 use skep_configuration::cluster::Node;
@@ -119,6 +119,10 @@ pub fn run(paths: &Paths, program: Program, restrict_files: fn(&Paths, Role) -> 
             machine_runtime::check_unchanged(paths, &settings)?;
             let plugin = programs::find(paths, "skep-cni").with_context(|| programs::missing("skep-cni"))?;
             loopback::provide(paths, &plugin, &node_files.cni_bin)?;
+            // An upgrade of Skep does not restart containerd.
+            if !paths.machine_runtime().exists() {
+                own_shim::refresh(paths);
+            }
             std::fs::create_dir_all(&node_files.agent_data)
                 .with_context(|| format!("cannot create {}", node_files.agent_data.display()))?;
             forwarding::save(paths)?;

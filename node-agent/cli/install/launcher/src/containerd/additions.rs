@@ -1,7 +1,7 @@
 //! Merges the user's settings of containerd into Skep's, key by key. containerd's own `imports` replace the whole table of a plugin.
 
 use anyhow::{Context, Result, anyhow};
-use skep_configuration::containerd::HEADER;
+use skep_configuration::containerd::{FASTEST, HEADER};
 use skep_configuration::{Paths, text};
 use skep_local_node::entries;
 use std::io::ErrorKind;
@@ -82,6 +82,7 @@ pub(super) fn merged(paths: &Paths, own: &str, format: u32) -> Result<Merged> {
             Err(error) => warnings.push(format!("{error:#}")),
         }
     }
+    let runc = handler(&mut all, plugin, "runc").cloned();
     for file in files {
         let mut fixed = Vec::new();
         merge(&mut all, read(&file, plugin)?, &mut Vec::new(), &mut fixed);
@@ -92,8 +93,30 @@ pub(super) fn merged(paths: &Paths, own: &str, format: u32) -> Result<Merged> {
             )
         }));
     }
+    // Users have put settings for all pods there. Skep's shim cannot mount the roots of all snapshotters.
+    if handler(&mut all, plugin, "runc").cloned() != runc || has_other_snapshotter(&mut all) {
+        forget_default(&mut all, plugin, FASTEST);
+    }
     share_cgroup_driver(&mut all, plugin);
     Ok(Merged { text: format!("{HEADER}{all}"), warnings, has_additions, effective: None })
+}
+
+fn handler<'a>(all: &'a mut Table, plugin: &str, name: &str) -> Option<&'a mut Table> {
+    table(all, &["plugins", plugin, "containerd", "runtimes", name])
+}
+
+fn has_other_snapshotter(all: &mut Table) -> bool {
+    [&["plugins", RUNTIME[0], "containerd"][..], &["plugins", IMAGES]].into_iter().any(|path| {
+        let name = table(all, path).and_then(|settings| settings.get("snapshotter")?.as_str());
+        name.is_some_and(|name| !matches!(name, "overlayfs" | "native"))
+    })
+}
+
+/// Removes the choice of a handler as the default. containerd's own default is `runc`.
+fn forget_default(all: &mut Table, plugin: &str, name: &str) {
+    if let Some(settings) = table(all, &["plugins", plugin, "containerd"]) {
+        settings.retain(|key, value| key != "default_runtime_name" || value.as_str() != Some(name));
+    }
 }
 
 /// The user's files, in the order of their names.
@@ -165,8 +188,9 @@ fn nested(path: &[&str], value: Value) -> Table {
     outer.as_table().cloned().unwrap_or_default()
 }
 
-/// The runtimes of a file other than runc, and its choice of the default one.
+/// The runtimes of a file other than runc, and its choice of one of them as the default.
 fn only_runtimes(mut all: Table, plugin: &str) -> Table {
+    forget_default(&mut all, plugin, "runc");
     let path = ["plugins", plugin, "containerd"];
     let mut kept = table(&mut all, &path).map(std::mem::take).unwrap_or_default();
     kept.retain(|key, _| matches!(key, "runtimes" | "default_runtime_name"));
@@ -232,7 +256,8 @@ mod tests {
             std::fs::create_dir_all(file.parent().unwrap()).unwrap();
             std::fs::write(file, text).unwrap();
         }
-        let own = Containerd { systemd_cgroup: true, ..Containerd::of(&Paths::below("/".as_ref()).node()) };
+        let own = Containerd::of(&Paths::below("/".as_ref()).node());
+        let own = Containerd { systemd_cgroup: true, has_own_shim: true, ..own };
         let merged = merged(&paths, &own.config(version), version.format())?;
         let all: Table = merged.text.parse().unwrap();
         Ok((all["plugins"][RUNTIME[usize::from(version.format() > 2)]].clone(), all, merged.warnings))
@@ -307,6 +332,26 @@ mod tests {
                 assert_eq!(pods["containerd"]["default_runtime_name"].as_str(), Some("nvidia"));
                 assert_eq!(runtimes["runc"], own["containerd"]["runtimes"]["runc"]);
                 assert!(pods["enable_unprivileged_ports"] == true.into() && warnings.is_empty());
+            }
+        }
+    }
+
+    #[test]
+    fn runc_stays_the_default_where_the_users_settings_need_it() {
+        for (file, setting, expected) in [
+            ("a.toml", "runtimes.runsc.runtime_type = 'io.containerd.runsc.v1'", Some(FASTEST)),
+            ("a.toml", "snapshotter = 'native'", Some(FASTEST)),
+            (NVIDIA, "default_runtime_name = 'runc'", Some(FASTEST)),
+            ("a.toml", "default_runtime_name = 'runc'", Some("runc")),
+            ("a.toml", "runtimes.runc.base_runtime_spec = '/limits.json'", None),
+            ("a.toml", "snapshotter = 'fuse-overlayfs'", None),
+            ("a.toml", "snapshotter = 'zfs'\ndefault_runtime_name = 'a'", Some("a")),
+        ] {
+            for version in [Version(1, 6), Version(2, 1)] {
+                let text = format!("[plugins.'{}'.containerd]\n{setting}", RUNTIME[0]);
+                let (pods, ..) = with(version, &[(file, &text)]).unwrap();
+                let default = pods["containerd"].get("default_runtime_name").and_then(Value::as_str);
+                assert_eq!(default, expected, "{setting} for {version:?}");
             }
         }
     }

@@ -6,6 +6,7 @@ mod damage;
 pub(crate) mod logins;
 pub mod loopback;
 pub mod lost_registries;
+pub(crate) mod own_shim;
 mod registries_yaml;
 mod release;
 pub(crate) mod start;
@@ -15,7 +16,7 @@ use self::additions::Merged;
 use self::release::version;
 use anyhow::{Context, Result};
 use skep_configuration::containerd::{Containerd, Version};
-use skep_configuration::{PAUSE_IMAGE, Paths};
+use skep_configuration::{PAUSE_IMAGE, Paths, crun, shim};
 use skep_local_node::{entries, programs};
 use std::path::Path;
 
@@ -53,6 +54,9 @@ pub fn configuration(paths: &Paths, program: &Path) -> Result<Merged> {
 fn configuration_for(paths: &Paths, program: &Path, version: Version) -> Result<Merged> {
     let node_files = paths.node();
     let private = node_files.containerd_state.join("io.containerd.grpc.v1.cri/netns");
+    let (crun, has_runc) = (programs::find(paths, "crun"), programs::find(paths, "runc").is_some());
+    // Checkpoints of containers need containerd's shim, and many builds of crun have none.
+    let is_for_checkpoints = programs::find(paths, "criu").is_some();
     let own = Containerd {
         // Only the package has an image of its own; containerd pulls its default one.
         sandbox_image: node_files
@@ -64,8 +68,11 @@ fn configuration_for(paths: &Paths, program: &Path, version: Version) -> Result<
         restricted: is_restricted(&std::fs::read_to_string("/proc/self/status").unwrap_or_default()),
         // containerd allows no change while pods of an earlier version have theirs there, at most until the next boot.
         private_namespaces: entries::paths(&private).next().is_some(),
-        crun: programs::find(paths, "crun"),
-        has_runc: programs::find(paths, "runc").is_some(),
+        prefers_crun: !is_for_checkpoints
+            && crun.as_ref().is_some_and(|crun| is_usable_crun(paths, crun, version)),
+        crun,
+        has_runc,
+        has_own_shim: !is_for_checkpoints && programs::find(paths, shim::OWN).is_some(),
         selinux: confines_containers(paths),
         ..Containerd::of(&node_files)
     };
@@ -80,6 +87,13 @@ fn configuration_for(paths: &Paths, program: &Path, version: Version) -> Result<
         merged.effective = Some(effective);
     }
     Ok(merged)
+}
+
+/// Whether an installed crun can run all pods of this machine.
+fn is_usable_crun(paths: &Paths, program: &Path, containerd: Version) -> bool {
+    let [printed, _] = release::ask(program, &["--version"], "").unwrap_or_default();
+    let hybrid = std::fs::read_to_string(paths.at(crun::HYBRID_CONTROLLERS)).unwrap_or_default();
+    crun::check(&printed, containerd, paths.node().systemd_cgroup, &hybrid).is_ok()
 }
 
 /// Lets containerd read a configuration. Returns it with all defaults, and the unknown keys, which containerd names from 2.0 on.

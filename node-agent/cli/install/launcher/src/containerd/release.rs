@@ -1,10 +1,12 @@
 //! The two programs of a release of containerd, and the copy of the last release that worked. A daemon cannot use the shim of a much newer
 //! release, and a package replaces both while the daemon runs.
 
+use super::own_shim;
 use anyhow::{Context, Result, bail, ensure};
 use nix::sys::memfd::{MFdFlags, memfd_create};
+use skep_configuration::Paths;
 use skep_configuration::containerd::Version;
-use skep_configuration::{Paths, files};
+use skep_configuration::shim::{self, OF_CONTAINERD as SHIM};
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{Read, Seek, Write};
@@ -13,7 +15,6 @@ use std::process::Command;
 use std::time::{Duration, Instant, SystemTime};
 
 const DAEMON: &str = "containerd";
-const SHIM: &str = "containerd-shim-runc-v2";
 /// Time limit of a question to a program.
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -117,9 +118,9 @@ impl Release {
         check().context("the installation of containerd is incomplete: finish or repeat it")
     }
 
-    /// Makes new pods use this shim.
+    /// Makes new pods use this shim, unless Skep's runs them.
     pub(super) fn offer_shim(&self, paths: &Paths) -> Result<()> {
-        files::link(&links(paths).join(SHIM), &self.shim)
+        shim::link(&links(paths), &self.shim, own_shim::refresh(paths).as_deref())
     }
 
     /// Replaces the kept release by this one. Within one file system, that needs no space.
