@@ -4,6 +4,7 @@
 mod api;
 mod budget;
 mod burner;
+mod burst;
 pub mod chart;
 mod churn;
 mod container;

@@ -1,10 +1,11 @@
-//! Time from the creation of pods until they are ready, and an agent whose node is full of idle pods.
+//! Time from the creation of pods until they are ready, what a start costs, and an agent whose node is full of idle pods.
 
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 
+use super::burst::Reading;
 use super::idle::{TICKS, mib, ticks};
 use super::pause_pods::{Pods, names};
 use super::{BenchContext, Figure, Goal, median, optimized_cluster};
@@ -17,7 +18,7 @@ use crate::ui::Step;
 /// Number of pods that are started one after the other.
 const SINGLE: usize = 20;
 /// Number of pods that are started at once.
-const TOGETHER: usize = 20;
+const TOGETHER: usize = 50;
 /// Number of pods on a full node, which is the default of `--max-pods`.
 const FULL: usize = 110;
 /// Number of pods that are created at once to fill the node.
@@ -51,8 +52,10 @@ fn measure(pods: &Pods, agent: Process, figures: &mut Vec<Figure>) -> Result<()>
     figures.push(Figure::new("created to ready, median", median(single), "s", Goal::None));
     figures.push(Figure::new("created to ready, slowest", slowest, "s", Goal::None));
     let step = Step::begin(format!("starting {TOGETHER} pods at once"));
+    let before = Reading::now()?;
     let together = pods.start(&names("together", 0..TOGETHER))?.as_secs_f64();
     figures.push(Figure::new(&format!("{TOGETHER} pods at once"), together, "s", Goal::None));
+    figures.extend(Reading::now()?.since(&before, TOGETHER));
     pods.remove_all()?;
     step.done("");
 

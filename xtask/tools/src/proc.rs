@@ -33,6 +33,8 @@ pub struct Stat {
     pub parent: i32,
     /// User and system time, in clock ticks.
     pub ticks: u64,
+    /// The same for the children that it has waited for.
+    pub ticks_of_children: u64,
     /// Start time in clock ticks since boot.
     pub started: u64,
 }
@@ -55,6 +57,7 @@ impl Stat {
             state: fields.first()?.chars().next()?,
             parent: fields.get(1)?.parse().ok()?,
             ticks: number(11)? + number(12)?,
+            ticks_of_children: number(13)? + number(14)?,
             started: number(19)?,
         })
     }
@@ -237,9 +240,19 @@ mod tests {
 
     #[test]
     fn program_name_with_parentheses_does_not_shift_fields() {
-        let line = "42 (a) S (b) S 7 42 42 0 -1 4194560 1 2 3 4 50 60 0 0 20 0 1 0 12345 1 2";
+        let line = "42 (a) S (b) S 7 42 42 0 -1 4194560 1 2 3 4 50 60 5 4 20 0 1 0 12345 1 2";
         let stat = Stat::parse(line).unwrap();
-        assert_eq!(stat, Stat { name: "a) S (b".into(), state: 'S', parent: 7, ticks: 110, started: 12345 });
+        assert_eq!(
+            stat,
+            Stat {
+                name: "a) S (b".into(),
+                state: 'S',
+                parent: 7,
+                ticks: 110,
+                ticks_of_children: 9,
+                started: 12345
+            }
+        );
         assert_eq!(Stat::parse("garbage"), None);
     }
 
@@ -277,7 +290,14 @@ mod tests {
 
     #[test]
     fn descendants_of_all_generations_are_found() {
-        let stat = |parent| Stat { name: String::new(), state: 'S', parent, ticks: 0, started: 0 };
+        let stat = |parent| Stat {
+            name: String::new(),
+            state: 'S',
+            parent,
+            ticks: 0,
+            ticks_of_children: 0,
+            started: 0,
+        };
         let all = BTreeMap::from([(1, stat(0)), (2, stat(1)), (3, stat(2)), (4, stat(3)), (5, stat(1))]);
         assert_eq!(with_descendants(&BTreeSet::from([2]), &all), BTreeSet::from([2, 3, 4]));
     }
