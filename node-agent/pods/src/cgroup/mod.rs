@@ -308,7 +308,11 @@ impl Cgroups {
     /// Kills the processes of a cgroup and its children. Returns their number.
     pub fn kill(&self, path: &str) -> usize {
         let kill = |pid| nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::SIGKILL);
-        self.processes(path).into_iter().filter(|pid| kill(*pid).is_ok()).count()
+        let count = self.processes(path).into_iter().filter(|pid| kill(*pid).is_ok()).count();
+        if let Some(root) = self.root("freezer").filter(|_| !self.pure_v2()) {
+            thaw(&root.join(path.trim_start_matches('/')));
+        }
+        count
     }
 
     /// Uid and path of every pod cgroup on this node.
@@ -353,6 +357,13 @@ fn processes(dir: &Path) -> Vec<i32> {
     own.lines().filter_map(|pid| pid.parse().ok()).chain(below.flat_map(|e| processes(&e.path()))).collect()
 }
 
+/// With cgroup v1, a frozen process does not even end on SIGKILL. runc freezes a container for a moment, and may be killed meanwhile.
+fn thaw(dir: &Path) {
+    let _ = std::fs::write(dir.join("freezer.state"), "THAWED");
+    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    entries.filter(|e| e.file_type().is_ok_and(|t| t.is_dir())).for_each(|e| thaw(&e.path()));
+}
+
 fn remove_tree(dir: &Path) -> io::Result<()> {
     let entries = match std::fs::read_dir(dir) {
         Ok(e) => e,
@@ -384,6 +395,17 @@ mod tests {
         let cgroups = Cgroups::parse(&format!("cgroup2 {} cgroup2 rw 0 0\n", root.path().display()));
         assert_eq!([cgroups.kill("/other"), cgroups.kill("/pod")], [0, 1]);
         assert_eq!(lost.wait().unwrap().code(), None);
+    }
+
+    #[test]
+    fn frozen_containers_are_thawed_so_that_they_can_end() {
+        let root = tempfile::tempdir().unwrap();
+        let state = root.path().join("pod/container/freezer.state");
+        std::fs::create_dir_all(state.parent().unwrap()).unwrap();
+        std::fs::write(&state, "FROZEN").unwrap();
+        Cgroups::parse(&format!("cgroup {} cgroup rw,freezer,memory 0 0\n", root.path().display()))
+            .kill("/pod");
+        assert_eq!(std::fs::read_to_string(state).unwrap(), "THAWED");
     }
 
     #[test]
