@@ -5,7 +5,7 @@
 
 use super::translate::{self, StreamOptions};
 use super::{Body, text};
-use futures::{SinkExt, StreamExt};
+use futures::{FutureExt, SinkExt, Stream, StreamExt};
 use http::header::{CONNECTION, CONTENT_LENGTH, HOST, SEC_WEBSOCKET_PROTOCOL, TRANSFER_ENCODING, UPGRADE};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Empty, Limited};
@@ -20,7 +20,7 @@ use skep_streams::websocket::{self, Handshake, Message, Socket, io_error};
 use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufWriter};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
@@ -247,24 +247,9 @@ fn switching(from: &HeaderMap) -> Response<Body> {
 
 /// Tunnels SPDY through binary WebSocket messages.
 async fn tunnel(socket: Socket, upstream: Upgraded) {
-    let (mut reader, mut writer) = tokio::io::split(TokioIo::new(upstream));
+    let (mut reader, writer) = tokio::io::split(TokioIo::new(upstream));
     let (mut sink, mut source) = socket.split();
-    let to_upstream = async {
-        while let Some(message) = source.next().await {
-            match message.map_err(io_error)? {
-                Message::Binary(bytes) => {
-                    writer.write_all(&bytes).await?;
-                    writer.flush().await?;
-                }
-                Message::Text(_) => {
-                    return Err(io::Error::new(io::ErrorKind::InvalidData, "text message in a SPDY tunnel"));
-                }
-                // After a close frame, the next read answers it and ends the loop.
-                _ => {}
-            }
-        }
-        writer.shutdown().await
-    };
+    let to_upstream = unwrap_messages(&mut source, writer);
     let to_client = async {
         let mut buffer = vec![0; TUNNEL];
         loop {
@@ -283,6 +268,35 @@ async fn tunnel(socket: Socket, upstream: Upgraded) {
     if let Ok(socket) = sink.reunite(source) {
         websocket::end(socket).await;
     }
+}
+
+/// Writes the content of binary messages. kubectl sends each field of a SPDY frame as a message, so those that have arrived together
+/// are written together.
+async fn unwrap_messages(
+    mut source: impl Stream<Item = Result<Message, websocket::Error>> + Unpin,
+    to: impl AsyncWrite + Unpin,
+) -> io::Result<()> {
+    let mut to = BufWriter::new(to);
+    let ended = loop {
+        let message = match source.next().now_or_never() {
+            Some(message) => message,
+            None => {
+                to.flush().await?;
+                source.next().await
+            }
+        };
+        match message {
+            Some(Ok(Message::Binary(bytes))) => to.write_all(&bytes).await?,
+            Some(Ok(Message::Text(_))) => {
+                break Err(io::Error::new(io::ErrorKind::InvalidData, "text message in a SPDY tunnel"));
+            }
+            // After a close frame, the next read answers it and ends the loop.
+            Some(Ok(_)) => {}
+            Some(Err(error)) => break Err(io_error(error)),
+            None => break Ok(()),
+        }
+    };
+    to.shutdown().await.and(ended)
 }
 
 #[cfg(test)]
@@ -339,6 +353,23 @@ mod tests {
         });
         let answer = request_upgrade(&url, Method::POST, spdy(V4)).await.unwrap();
         assert_eq!((answer.status().as_u16(), &server.await.unwrap()), (404, b"POST /exe"));
+    }
+
+    #[tokio::test]
+    async fn tunnelled_bytes_wait_for_no_further_message_and_precede_an_error() {
+        let ((client, messages), (near, mut runtime)) =
+            (futures::channel::mpsc::unbounded(), tokio::io::duplex(64));
+        let tunnel = tokio::spawn(unwrap_messages(messages, near));
+        let send = |text: &'static str| client.unbounded_send(Ok(Message::binary(text))).unwrap();
+        ["one ", "frame"].into_iter().for_each(send);
+        let mut frame = [0; 9];
+        runtime.read_exact(&mut frame).await.unwrap();
+        send("last");
+        client.unbounded_send(Err(websocket::Error::ConnectionClosed)).unwrap();
+        let mut rest = String::new();
+        runtime.read_to_string(&mut rest).await.unwrap();
+        assert_eq!((&frame, rest.as_str()), (b"one frame", "last"));
+        assert!(tunnel.await.unwrap().is_err());
     }
 
     #[test]
