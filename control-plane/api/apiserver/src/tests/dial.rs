@@ -90,7 +90,9 @@ async fn pods_and_webhooks_may_send_what_go_reads() {
     names.add("127.0.0.1");
     let identity = ca.server("pod", &names, jiff::Timestamp::now()).unwrap();
     let certificate = tls::CurrentCertificate::new(&identity).unwrap();
-    let acceptor = TlsAcceptor::from(tls::server(certificate, ca.ca_pem()).unwrap());
+    let mut config = tls::server(certificate, ca.ca_pem()).unwrap();
+    Arc::make_mut(&mut config).alpn_protocols.clear();
+    let acceptor = TlsAcceptor::from(config);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (port, dialer) = (listener.local_addr().unwrap().port(), dialer());
     let bundle = base64::Engine::encode(&base64::engine::general_purpose::STANDARD, ca.ca_pem());
