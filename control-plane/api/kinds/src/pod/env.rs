@@ -107,6 +107,8 @@ pub(super) fn field_ref(errors: &mut Errors, at: &At<'_, '_>, known: &[&str]) {
             ));
         }
         None if known.contains(&path.text()) => {}
+        // The former name of `spec.nodeName`.
+        None if path.text() == "spec.host" && known == ENV_FIELDS => {}
         None if ENV_FIELDS.contains(&path.text()) || FILE_FIELDS.contains(&path.text()) => {
             errors.not_supported(&path, known);
         }

@@ -40,6 +40,9 @@ fn valid_pods_are_accepted() {
     assert_eq!(Pod.validate(&pod()), []);
     assert_eq!(Pod.validate_create(&pod()), []);
     assert_eq!(Pod.validate_update(&pod(), &pod()), []);
+    let host =
+        json!({"name": "A", "valueFrom": {"fieldRef": {"apiVersion": "v1", "fieldPath": "spec.host"}}});
+    assert_eq!(Pod.validate(&with("/spec/containers/0/env/0", host)), []);
     let container = &pod()["spec"]["containers"][0];
     assert_eq!(container["ports"][0]["protocol"], "TCP");
     assert_eq!(container["readinessProbe"]["httpGet"]["scheme"], "HTTP");
