@@ -198,6 +198,7 @@ pub async fn start(cx: Context, s: Start) -> OpResult {
         return OpResult::Succeeded;
     };
     let fail = |reason: &str, event: &'static str, message: String| {
+        let message = skep_pods_lifecycle::pod::termination_message::without_code(&message);
         cx.api.warning(pod, Some(&c.name), event, format!("Error: {message}"));
         start_failed(reason, message)
     };

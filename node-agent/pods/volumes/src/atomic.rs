@@ -19,13 +19,43 @@ pub struct File {
 /// Files by relative path.
 pub type Payload = BTreeMap<String, File>;
 
-/// Removes `.` and needless slashes from all paths. The API accepts both.
+/// The longest name of a file in bytes.
+const NAME_MAX: usize = 255;
+
+/// Removes `.` and needless slashes from a path. The API accepts both.
+pub fn clean(path: &str) -> String {
+    let parts: PathBuf = Path::new(path).components().filter(|part| *part != Component::CurDir).collect();
+    parts.to_string_lossy().into_owned()
+}
+
+/// Does that for all paths.
 pub fn clean_paths(payload: Payload) -> Payload {
-    let clean = |path: &str| {
-        let parts: PathBuf = Path::new(path).components().filter(|part| *part != Component::CurDir).collect();
-        parts.to_string_lossy().into_owned()
-    };
     payload.into_iter().map(|(path, file)| (clean(&path), file)).collect()
+}
+
+/// Lets all users read a directory, whatever the umask is. It keeps the bit by which its content gets its group.
+fn make_readable(directory: &Path) -> io::Result<()> {
+    let inherited = std::fs::metadata(directory)?.permissions().mode() & 0o2000;
+    std::fs::set_permissions(directory, std::fs::Permissions::from_mode(0o755 | inherited))
+}
+
+/// Creates the missing directories of a relative path.
+fn create_directories(root: &Path, path: &Path) -> io::Result<()> {
+    let mut at = root.to_owned();
+    for part in path {
+        at.push(part);
+        match std::fs::create_dir(&at) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+            created => created.and_then(|()| make_readable(&at))?,
+        }
+    }
+    Ok(())
+}
+
+/// Creates a directory at which a container mounts something. The runtime cannot, since the volume is read-only. Before the first [`write`],
+/// this takes the place of files with the same first name, so that the mount outlasts their updates.
+pub fn create_mount_point(dir: &Path, path: &Path) -> io::Result<()> {
+    if valid_path(&path.to_string_lossy()) { create_directories(dir, path) } else { Ok(()) }
 }
 
 /// Whether a path can be projected: relative, and without `..`.
@@ -35,11 +65,16 @@ pub fn valid_path(p: &str) -> bool {
         && Path::new(p).components().all(|c| matches!(c, Component::Normal(_)))
 }
 
-/// Makes `dir` contain exactly `payload`; returns whether anything changed. `group` is the group of all files.
+/// Makes `dir` contain exactly `payload`; returns whether anything changed. `group` is the group of all files; directories
+/// inherit that of `dir`.
 pub fn write(dir: &Path, payload: &Payload, group: Option<u32>) -> io::Result<bool> {
     std::fs::create_dir_all(dir)?;
     if let Some(bad) = payload.keys().find(|p| !valid_path(p)) {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, format!("invalid path {bad:?}")));
+    }
+    if payload.keys().flat_map(|path| path.split('/')).any(|name| name.len() > NAME_MAX) {
+        let why = format!("invalid path: filenames must be less than or equal to {NAME_MAX} characters");
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
     }
     let data = dir.join("..data");
     let current = std::fs::read_link(&data).ok().map(|l| dir.join(l));
@@ -49,27 +84,23 @@ pub fn write(dir: &Path, payload: &Payload, group: Option<u32>) -> io::Result<bo
         update_links(dir, payload)?;
         return Ok(false);
     }
-    let stamp = jiff::Timestamp::now().as_nanosecond();
-    let name = format!("..{stamp}");
+    // Programs that watch the volume recognize the kubelet's form of this name.
+    let now = jiff::Timestamp::now();
+    let name = format!("..{}.{}", now.strftime("%Y_%m_%d_%H_%M_%S"), now.subsec_nanosecond());
     let fresh = dir.join(&name);
     // Containers cannot enter it before its files have their permissions.
     std::fs::DirBuilder::new().mode(0o700).create(&fresh)?;
     for (path, f) in payload {
         let at = fresh.join(path);
-        if let Some(parent) = at.parent() {
-            std::fs::create_dir_all(parent)?;
+        if let Some(parent) = Path::new(path).parent() {
+            create_directories(&fresh, parent)?;
         }
         std::fs::write(&at, &f.data)?;
         let mode = if group.is_some() { f.mode | 0o440 } else { f.mode };
         std::os::unix::fs::chown(&at, f.owner, group)?;
         std::fs::set_permissions(&at, std::fs::Permissions::from_mode(mode))?;
     }
-    if group.is_some() {
-        std::os::unix::fs::chown(&fresh, None, group)?;
-        std::fs::set_permissions(&fresh, std::fs::Permissions::from_mode(0o2775))?;
-    } else {
-        std::fs::set_permissions(&fresh, std::fs::Permissions::from_mode(0o755))?;
-    }
+    make_readable(&fresh)?;
     let tmp = dir.join("..data_tmp");
     match std::fs::remove_file(&tmp) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
@@ -147,6 +178,38 @@ mod tests {
         let stamps = std::fs::read_dir(&dir).unwrap().flatten().count();
         assert_eq!(stamps, 3, "..data, its directory and one link");
         std::fs::remove_dir_all(&dir).unwrap();
+    }
+
+    #[test]
+    fn directories_have_the_names_and_modes_of_the_kubelet() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o2777)).unwrap();
+        write(dir.path(), &Payload::from([("d/e/f".into(), file("1"))]), None).unwrap();
+        for path in ["..data", "d", "d/e"] {
+            assert_eq!(
+                dir.path().join(path).metadata().unwrap().permissions().mode() & 0o7777,
+                0o2755,
+                "{path}"
+            );
+        }
+        let name = std::fs::read_link(dir.path().join("..data")).unwrap();
+        let form = name.to_string_lossy().replace(|c: char| c.is_ascii_digit(), "0");
+        assert!(form.starts_with("..0000_00_00_00_00_00.0"), "{name:?}");
+        let error = write(dir.path(), &Payload::from([("n".repeat(256), file("1"))]), None).unwrap_err();
+        assert!(error.to_string().ends_with("less than or equal to 255 characters"), "{error}");
+    }
+
+    #[test]
+    fn a_mount_point_outlasts_updates_of_the_files_beside_it() {
+        let dir = tempfile::tempdir().unwrap();
+        for path in ["d/inner", "..data_tmp", "../out"] {
+            create_mount_point(dir.path(), Path::new(path)).unwrap();
+        }
+        assert_eq!(dir.path().read_dir().unwrap().count(), 1);
+        for text in ["1", "2"] {
+            write(dir.path(), &Payload::from([("d/a".into(), file(text))]), None).unwrap();
+            assert!(dir.path().join("d/inner").is_dir());
+        }
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Contents of volumes from the API: ConfigMaps, Secrets, fields of the pod, tokens of its service account, and certificates.
 
 use super::Volumes;
-use super::atomic::{File, Payload, clean_paths};
+use super::atomic::{File, Payload, clean, clean_paths};
 use super::certificates::Projection;
 use futures::future::join_all;
 use jiff::{SignedDuration, Timestamp};
@@ -86,9 +86,7 @@ impl Volumes {
                 sources.push(self.source(pod, v, index, s, mode(p.default_mode), ips));
             }
             // Most of them ask the API server.
-            for files in join_all(sources).await {
-                out.extend(clean_paths(files?));
-            }
+            out = merge(join_all(sources).await)?;
         }
         Ok(clean_paths(out))
     }
@@ -183,7 +181,7 @@ impl Volumes {
             Ok(None) => return Err(format!("{word} {name:?} not found")),
             Err(e) => return Err(e.message.clone()),
         };
-        select(data, items, optional == Some(true), mode, out)
+        select(kind, data, items, optional == Some(true), mode, out)
     }
 
     fn downward(
@@ -204,14 +202,13 @@ impl Volumes {
             let value = if let Some(f) = &i.field_ref {
                 env::field(pod, &f.field_path, &src)
             } else if let Some(r) = &i.resource_field_ref {
-                let d = r.divisor.as_ref().and_then(skep_pods_lifecycle::pod::resources::milli).unwrap_or(0);
-                env::resource(pod, "", r.container_name.as_deref(), &r.resource, d, &src)
+                Some(env::resource(pod, None, r, &src).map_err(|error| error.to_string())?)
             } else {
                 None
             };
             let value = value.ok_or_else(|| format!("unsupported reference for {}", i.path))?;
             let mode = i.mode.and_then(|m| u32::try_from(m).ok()).unwrap_or(mode);
-            out.insert(i.path.clone(), File { data: value.into_bytes(), mode, owner: None });
+            out.insert(clean(&i.path), File { data: value.into_bytes(), mode, owner: None });
         }
         Ok(())
     }
@@ -238,8 +235,26 @@ fn single_user(pod: &Pod) -> Option<u32> {
     users.all(|u| u == Some(first)).then(|| u32::try_from(first).ok()).flatten()
 }
 
+/// The files of all parts of a projected volume, of which later ones replace earlier ones; or all their errors.
+fn merge(parts: Vec<Result<Payload, String>>) -> Result<Payload, String> {
+    let (mut files, mut errors) = (Payload::new(), Vec::new());
+    for part in parts {
+        match part {
+            Ok(part) => files.extend(clean_paths(part)),
+            Err(error) if errors.contains(&error) => {}
+            Err(error) => errors.push(error),
+        }
+    }
+    match errors.len() {
+        0 => Ok(files),
+        1 => Err(errors.concat()),
+        _ => Err(format!("[{}]", errors.join(", "))),
+    }
+}
+
 /// Selects keys of a ConfigMap or Secret as files.
 fn select(
+    kind: ObjectKind,
     mut data: BTreeMap<String, Vec<u8>>,
     items: Option<&Vec<KeyToPath>>,
     optional: bool,
@@ -260,7 +275,10 @@ fn select(
                         out.insert(i.path.clone(), File { data: d.clone(), mode, owner: None });
                     }
                     None if optional => {}
-                    None => return Err(format!("references non-existent config key: {}", i.key)),
+                    None if kind == ObjectKind::Secret => {
+                        return Err(format!("references non-existent secret key: {}", i.key));
+                    }
+                    None => return Err(format!("configmap references non-existent config key: {}", i.key)),
                 }
             }
         }
@@ -271,6 +289,19 @@ fn select(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_projected_volume_names_the_missing_keys_of_all_parts() {
+        let items = vec![KeyToPath { key: "k".into(), ..KeyToPath::default() }];
+        let part = |kind| {
+            let mut files = Payload::new();
+            select(kind, BTreeMap::new(), Some(&items), false, 0, &mut files).map(|()| files)
+        };
+        let of_secret = "references non-existent secret key: k";
+        assert_eq!(merge([ObjectKind::Secret, ObjectKind::Secret].map(part).into()), Err(of_secret.into()));
+        let both = format!("[{of_secret}, configmap references non-existent config key: k]");
+        assert_eq!(merge([ObjectKind::Secret, ObjectKind::ConfigMap].map(part).into()), Err(both));
+    }
 
     #[test]
     fn a_token_is_renewed_by_its_age_and_after_a_jump_whatever_time_the_server_has() {

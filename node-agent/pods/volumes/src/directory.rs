@@ -138,7 +138,7 @@ pub(super) fn host_path(path: &Path, kind: &str) -> Result<(), String> {
         "FileOrCreate" if meta.is_err() => std::fs::File::create(path).map(|_| ()).map_err(|e| e.to_string()),
         "Directory" | "DirectoryOrCreate" if !is(std::fs::FileType::is_dir) => wrong("directory"),
         "File" | "FileOrCreate" if !is(std::fs::FileType::is_file) => wrong("file"),
-        "Socket" if !is(FileTypeExt::is_socket) => wrong("socket"),
+        "Socket" if !is(FileTypeExt::is_socket) => wrong("socket file"),
         "CharDevice" if !is(FileTypeExt::is_char_device) => wrong("character device"),
         "BlockDevice" if !is(FileTypeExt::is_block_device) => wrong("block device"),
         _ => Ok(()),

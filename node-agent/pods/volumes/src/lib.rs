@@ -41,8 +41,9 @@ pub(crate) use removal::remove_tree;
 use skep_pods_api_client::Api;
 use skep_pods_lifecycle::pod::huge_pages::{self, Medium};
 use skep_pods_lifecycle::pod::sandbox::{Node, hosts_file, id};
-use skep_pods_lifecycle::pod::volume_mount::{is_used, uses};
+use skep_pods_lifecycle::pod::volume_mount::{is_used, nested_mount_points, uses};
 use std::io;
+use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
@@ -309,12 +310,16 @@ impl Volumes {
         }
         let payload = self.payload(pod, v, ips).await?;
         let memory = v.secret.is_some() || v.projected.is_some();
+        // As by the kubelet, which also keeps the fields of a pod in a tmpfs. Containers cannot write to any of these.
+        let mode = if v.config_map.is_some() { 0o777 } else { 0o1777 };
+        let mount_points = pod.spec.as_ref().map(|spec| nested_mount_points(spec, &v.name));
         let written = tokio::task::spawn_blocking(move || {
             std::fs::create_dir_all(&dir)?;
             if memory {
                 for_secrets(&dir)?;
             }
-            set_ownership(&dir, group, if memory { 0o1777 } else { 0o755 })?;
+            set_ownership(&dir, group, mode)?;
+            mount_points.iter().flatten().try_for_each(|path| atomic::create_mount_point(&dir, path))?;
             atomic::write(&dir, &payload, group)
         })
         .await
@@ -334,7 +339,8 @@ impl Volumes {
         if has_length && std::fs::read_to_string(&at).is_ok_and(|have| have == text) {
             return Ok(());
         }
-        std::fs::write(&at, text)
+        std::fs::write(&at, text)?;
+        std::fs::set_permissions(&at, std::fs::Permissions::from_mode(0o644))
     }
 
     /// Unmounts and removes everything of a pod except its logs; persistent volumes keep their data. Idempotent.

@@ -1,30 +1,13 @@
 //! Mounts and block devices of containers.
 
 use super::directory::has_labels;
-use super::{VolumeError, Volumes, sub_path};
+use super::{VolumeError, Volumes, refreshed, sub_path};
 use k8s_cri::v1 as cri;
 use k8s_openapi::api::core::v1::{Container, Pod, VolumeDevice};
 use skep_pods_lifecycle::pod::sandbox::id;
-use skep_pods_lifecycle::pod::volume_mount::recursive_read_only;
+use skep_pods_lifecycle::pod::volume_mount::{self, recursive_read_only};
 use skep_pods_lifecycle::pod::{env, image_volume};
 use std::collections::BTreeMap;
-use std::path::{Component, Path};
-
-/// Creates the directories for a container's mounts below `at`, where `volume` is mounted. The runtime cannot, since that is read-only.
-fn create_mount_points(volume: &Path, at: &str, c: &Container) -> std::io::Result<()> {
-    let at = Path::new("/").join(at);
-    for other in c.volume_mounts.iter().flatten() {
-        if let Ok(below) = Path::new("/").join(&other.mount_path).strip_prefix(&at)
-            && below.components().all(
-                |part| matches!(part, Component::Normal(name) if !name.as_encoded_bytes().starts_with(b"..")),
-            )
-            && !volume.join(below).exists()
-        {
-            std::fs::create_dir_all(volume.join(below))?;
-        }
-    }
-    Ok(())
-}
 
 impl Volumes {
     /// Mounts of a container. `vars` is for `subPathExpr`; `recursive` says whether the runtime can make mounts read-only with
@@ -48,13 +31,8 @@ impl Volumes {
                 .iter()
                 .find(|v| v.name == m.name)
                 .ok_or_else(|| VolumeError::Mount(format!("no volume with the name {:?}", m.name)))?;
-            let sub = match (&m.sub_path, &m.sub_path_expr) {
-                (Some(s), _) if !s.is_empty() => Some(s.clone()),
-                (_, Some(e)) if !e.is_empty() => {
-                    Some(budget.expand(e, &[vars]).map_err(|e| VolumeError::Mount(e.to_string()))?)
-                }
-                _ => None,
-            };
+            let sub = volume_mount::sub_path(m, vars, &mut budget)
+                .map_err(|e| VolumeError::Mount(e.to_string()))?;
             hosts &= m.mount_path != "/etc/hosts";
             let recursive_read_only = recursive_read_only(m, recursive).map_err(VolumeError::Mount)?;
             if v.image.is_some() {
@@ -74,15 +52,6 @@ impl Volumes {
                 .map(|claimed| claimed.path)
                 .or_else(|| self.dir(uid, v))
                 .ok_or_else(|| VolumeError::Mount(format!("volume {:?} is not set up", m.name)))?;
-            let is_generated = v.config_map.is_some()
-                || v.secret.is_some()
-                || v.projected.is_some()
-                || v.downward_api.is_some();
-            if is_generated && sub.is_none() {
-                create_mount_points(&path, &m.mount_path, c).map_err(|e| {
-                    VolumeError::Mount(format!("cannot create a mount point in volume {:?}: {e}", m.name))
-                })?;
-            }
             if let Some(sub) = sub {
                 let volume = (v.name.as_str(), path.as_path());
                 let bound = sub_path::prepare(&self.node.pod_dir(uid), volume, &c.name, index, &sub);
@@ -98,9 +67,9 @@ impl Volumes {
                 Some("Bidirectional") => cri::MountPropagation::PropagationBidirectional,
                 _ => cri::MountPropagation::PropagationPrivate,
             };
-            let read_only = m.read_only == Some(true) || by_claim || is_generated;
+            let read_only = m.read_only == Some(true) || by_claim || refreshed(v);
             out.push(cri::Mount {
-                container_path: m.mount_path.clone(),
+                container_path: volume_mount::container_path(m),
                 host_path: path.to_string_lossy().into_owned(),
                 readonly: read_only,
                 propagation: i32::from(propagation),
@@ -135,22 +104,5 @@ impl Volumes {
             })
         };
         c.volume_devices.iter().flatten().map(device).collect()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    #[test]
-    fn mount_points_are_created_only_within_the_volume() {
-        let dir = tempfile::tempdir().unwrap();
-        let volume = dir.path().join("v");
-        let mounts = ["/a", "/a/b/c/", "/ab", "/a/../out", "/a/..data_tmp"]
-            .map(|at| json!({"name": "n", "mountPath": at}));
-        let container = serde_json::from_value(json!({"name": "c", "volumeMounts": mounts})).unwrap();
-        super::create_mount_points(&volume, "/a/", &container).unwrap();
-        assert!(volume.join("b/c").is_dir());
-        assert_eq!([dir.path(), volume.as_path()].map(|dir| dir.read_dir().unwrap().count()), [1, 1]);
     }
 }

@@ -50,7 +50,9 @@ impl FromStr for ImageName {
         let official = if registry == "docker.io" && !path.contains('/') { "library/" } else { "" };
         let repository = format!("{registry}/{official}{path}");
         if path.to_lowercase() != path {
-            return Err(invalid("invalid reference format: repository name must be lowercase"));
+            return Err(invalid(&format!(
+                "invalid reference format: repository name ({official}{path}) must be lowercase"
+            )));
         }
         let host = |c: char| c.is_ascii_alphanumeric() || "-.:[]".contains(c);
         let is_id = name.len() == 64 && name.bytes().all(|b| b.is_ascii_hexdigit());

@@ -1,7 +1,8 @@
 //! Environment variables of containers: literals, references, Service variables and `$(NAME)` expansion.
 
 use super::env_file;
-use k8s_openapi::api::core::v1::{Container, FileKeySelector, Pod};
+use super::resources::{milli, units, with_pod_limits};
+use k8s_openapi::api::core::v1::{Container, FileKeySelector, Pod, PodSpec, ResourceFieldSelector};
 use serde::{Deserialize, Serialize};
 use skep_object::scheduling::Quantities;
 use std::collections::BTreeMap;
@@ -29,9 +30,9 @@ pub enum EnvError {
         /// The missing key.
         key: String,
     },
-    /// The value of a Secret is not text.
-    #[error("invalid value for environment variable {0}: not UTF-8")]
-    NotText(String),
+    /// A `resourceFieldRef` names a container that the pod does not have.
+    #[error("container {0} not found")]
+    NoContainer(String),
     /// An environment file is invalid.
     #[error("invalid environment file {path:?} in volume {volume:?}: {why}")]
     File {
@@ -129,6 +130,15 @@ impl Budget {
 
     /// Expands `$(NAME)` with the first of `vars` that has the name. `$$` stands for `$`; unknown names are left unchanged.
     pub fn expand(&mut self, input: &str, vars: &[&BTreeMap<String, String>]) -> Result<String, TooLarge> {
+        self.expand_by(input, |name| vars.iter().find_map(|vars| vars.get(name)))
+    }
+
+    /// As [`Budget::expand`], with a function that finds the value for a name.
+    pub(super) fn expand_by<'a>(
+        &mut self,
+        input: &str,
+        mut value: impl FnMut(&str) -> Option<&'a String>,
+    ) -> Result<String, TooLarge> {
         let mut out = String::new();
         let mut add = |text: &str| self.spend(text.len()).map(|()| out.push_str(text));
         // Known in advance, so that the rest is not searched again for each reference without an end.
@@ -139,7 +149,7 @@ impl Budget {
             let reference = after.strip_prefix('(').filter(|tail| tail.len() > unclosed);
             if let Some((name, tail)) = reference.and_then(|tail| tail.split_once(')')) {
                 let unchanged = &rest[before.len()..rest.len() - tail.len()];
-                add(vars.iter().find_map(|vars| vars.get(name)).map_or(unchanged, String::as_str))?;
+                add(value(name).map_or(unchanged, String::as_str))?;
                 rest = tail;
             } else {
                 add("$")?;
@@ -196,18 +206,14 @@ pub fn service_namespace(pod: &Pod) -> Option<&str> {
 }
 
 /// Service variables for a pod in `namespace`: those of the namespace if `links` is set, and always those of
-/// the API server.
+/// the API server, unless one of the former has its name.
 pub fn service_env(services: &[ServiceView], namespace: &str, links: bool) -> BTreeMap<String, String> {
     let mut out = BTreeMap::new();
-    for s in services {
-        if s.name == "kubernetes" && s.namespace == "default" {
-            service_vars(s, &mut out);
-        }
-    }
-    for s in services {
-        if links && s.namespace == namespace {
-            service_vars(s, &mut out);
-        }
+    let of_server = services.iter().filter(|s| s.name == "kubernetes" && s.namespace == "default");
+    let own = services.iter().filter(|s| links && s.namespace == namespace);
+    let by_name: BTreeMap<&String, &ServiceView> = of_server.chain(own).map(|s| (&s.name, s)).collect();
+    for s in by_name.values() {
+        service_vars(s, &mut out);
     }
     out
 }
@@ -237,7 +243,8 @@ pub fn field(pod: &Pod, path: &str, src: &Sources) -> Option<String> {
         "metadata.uid" => own(m.uid.as_ref()),
         "metadata.labels" => listed(m.labels.as_ref()),
         "metadata.annotations" => listed(m.annotations.as_ref()),
-        "spec.nodeName" => own(spec.and_then(|s| s.node_name.as_ref())),
+        // The API still accepts the former name.
+        "spec.nodeName" | "spec.host" => own(spec.and_then(|s| s.node_name.as_ref())),
         "spec.serviceAccountName" => own(spec.and_then(|s| s.service_account_name.as_ref())),
         "status.phase" => own(status.and_then(|s| s.phase.as_ref())),
         "status.hostIP" => Some(src.host_ips.first().cloned().unwrap_or_default()),
@@ -248,19 +255,24 @@ pub fn field(pod: &Pod, path: &str, src: &Sources) -> Option<String> {
     }
 }
 
-/// Value of a `resourceFieldRef` for a container.
+/// Value of a `resourceFieldRef` in a variable of the container `own`, or in a volume.
 pub fn resource(
     pod: &Pod,
-    own: &str,
-    name: Option<&str>,
-    resource: &str,
-    divisor: i64,
+    own: Option<&Container>,
+    r: &ResourceFieldSelector,
     src: &Sources,
-) -> Option<String> {
-    use super::resources::{milli, units, with_pod_limits};
-    let spec = pod.spec.as_ref()?;
-    let wanted = name.filter(|n| !n.is_empty()).unwrap_or(own);
-    let c = spec.containers.iter().chain(spec.init_containers.iter().flatten()).find(|c| c.name == wanted)?;
+) -> Result<String, EnvError> {
+    let name = r.container_name.as_deref().unwrap_or_default();
+    let mut all = pod.spec.iter().flat_map(|s| s.containers.iter().chain(s.init_containers.iter().flatten()));
+    let c = if name.is_empty() { own } else { all.find(|c| c.name == name) };
+    let (spec, c) = pod.spec.as_ref().zip(c).ok_or_else(|| EnvError::NoContainer(name.to_owned()))?;
+    let divisor = r.divisor.as_ref().and_then(milli).unwrap_or(0);
+    amount(spec, c, &r.resource, divisor, src)
+        .ok_or_else(|| EnvError::Unsupported(format!("unsupported container resource: {}", r.resource)))
+}
+
+/// A resource of a container, such as `limits.cpu`, in units of the divisor.
+fn amount(spec: &PodSpec, c: &Container, resource: &str, divisor: i64, src: &Sources) -> Option<String> {
     let (kind, what) = resource.split_once('.')?;
     let r = with_pod_limits(spec, c);
     let list = match kind {
@@ -295,8 +307,14 @@ fn of_file(r: &FileKeySelector, src: &Sources) -> Result<Option<String>, EnvErro
     }
 }
 
-fn text(name: &str, raw: &[u8]) -> Result<String, EnvError> {
-    String::from_utf8(raw.to_vec()).map_err(|_| EnvError::NotText(name.to_owned()))
+/// A value as the container gets it. The kubelet passes on any bytes, and the runtime replaces each one that is not UTF-8.
+fn text(raw: &[u8]) -> String {
+    let mut out = String::new();
+    for chunk in raw.utf8_chunks() {
+        out.push_str(chunk.valid());
+        out.extend(chunk.invalid().iter().map(|_| char::REPLACEMENT_CHARACTER));
+    }
+    out
 }
 
 /// All environment variables of a container, in order: Service variables, `envFrom`, `env`.
@@ -327,7 +345,7 @@ pub fn build(pod: &Pod, c: &Container, src: &Sources) -> Result<Vec<(String, Str
             None => return Err(EnvError::Missing { kind, name }),
             Some(map) => {
                 for (k, v) in map {
-                    put(&mut budget, &mut vars, format!("{prefix}{k}"), text(k, v)?)?;
+                    put(&mut budget, &mut vars, format!("{prefix}{k}"), text(v))?;
                 }
             }
         }
@@ -340,10 +358,7 @@ pub fn build(pod: &Pod, c: &Container, src: &Sources) -> Result<Vec<(String, Str
                         EnvError::Unsupported(format!("unsupported pod field path: {}", f.field_path))
                     })?
                 } else if let Some(r) = &from.resource_field_ref {
-                    let d = r.divisor.as_ref().and_then(super::resources::milli).unwrap_or(0);
-                    resource(pod, &c.name, r.container_name.as_deref(), &r.resource, d, src).ok_or_else(
-                        || EnvError::Unsupported(format!("unsupported container resource: {}", r.resource)),
-                    )?
+                    resource(pod, Some(c), r, src)?
                 } else if let Some(r) = &from.file_key_ref {
                     match of_file(r, src)? {
                         Some(value) => value,
@@ -359,7 +374,7 @@ pub fn build(pod: &Pod, c: &Container, src: &Sources) -> Result<Vec<(String, Str
                     };
                     let optional = optional == Some(true);
                     match data.get(name).map(|m| m.get(key)) {
-                        Some(Some(v)) => text(&e.name, v)?,
+                        Some(Some(v)) => text(v),
                         _ if optional => continue,
                         None => return Err(EnvError::Missing { kind: low, name: name.clone() }),
                         Some(None) => {

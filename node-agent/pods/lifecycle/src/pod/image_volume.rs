@@ -64,7 +64,7 @@ pub fn mount(
     }
     let image = image.ok_or_else(|| format!("image of volume {:?} is not present on this node", m.name))?;
     Ok(cri::Mount {
-        container_path: m.mount_path.clone(),
+        container_path: super::volume_mount::container_path(m),
         host_path: sub.to_owned(),
         readonly: true,
         image: Some(image.clone()),

@@ -1,11 +1,11 @@
 //! Which instance of a container a request for its log means. Source: kubelet `validateContainerLogStatus`.
 
-use super::observed::{Container, ObservedPod};
+use super::observed::{Container, ObservedPod, State};
 use super::sandbox::id;
 use super::status::{container_id, reported_ends, reported_status};
 use k8s_openapi::api::core::v1::Pod;
 
-/// The latest instance that has run. With `previous`, the one before; while the container waits for its next start, that is the latest.
+/// The latest instance that has run, or has failed to start. With `previous`, the one before; while the container waits for its next start, that is the latest.
 ///
 /// # Errors
 /// When there is none.
@@ -22,7 +22,8 @@ pub fn instance<'a>(
         return found
             .ok_or_else(|| format!("previous terminated container {name:?} in pod {pod_name:?} not found"));
     }
-    let found = observed.containers.iter().find(|c| c.name == name && c.started_at > 0);
+    let found =
+        observed.containers.iter().find(|c| c.name == name && (c.started_at > 0 || c.state == State::Exited));
     found.ok_or_else(|| {
         if reported_ends(pod, name).next().is_some() {
             return format!("container {name:?} in pod {pod_name:?} is terminated");

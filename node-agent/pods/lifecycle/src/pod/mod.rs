@@ -37,6 +37,7 @@ pub mod spec;
 pub mod status;
 pub mod swap;
 pub mod sysctl;
+pub mod termination_message;
 #[cfg(test)]
 mod tests;
 pub mod user_namespace;

@@ -109,10 +109,8 @@ pub fn hostname(pod: &Pod) -> String {
     let own =
         spec.and_then(|s| s.hostname_override.as_ref().or(s.hostname.as_ref())).filter(|h| !h.is_empty());
     let mut name = own.cloned().unwrap_or_else(|| pod.metadata.name.clone().unwrap_or_default());
-    if spec.and_then(|s| s.hostname_override.as_ref()).is_none() {
-        name.truncate(name.char_indices().nth(63).map_or(name.len(), |(i, _)| i));
-        name.truncate(name.trim_end_matches(['-', '.']).len());
-    }
+    name.truncate(name.char_indices().nth(63).map_or(name.len(), |(i, _)| i));
+    name.truncate(name.trim_end_matches(['-', '.']).len());
     name
 }
 
@@ -178,12 +176,7 @@ pub fn hosts_file(pod: &Pod, node: &Node, ips: &[String]) -> String {
     if let Some(aliases) = aliases {
         out.push_str("\n# Entries added by HostAliases.\n");
         for a in aliases {
-            out.push_str(&a.ip);
-            for h in a.hostnames.iter().flatten() {
-                out.push('\t');
-                out.push_str(h);
-            }
-            out.push('\n');
+            out.push_str(&format!("{}\t{}\n", a.ip, a.hostnames.as_deref().unwrap_or_default().join("\t")));
         }
     }
     out

@@ -5,7 +5,7 @@ use super::huge_pages::limits;
 use super::resources::{kernel, oom_score, with_pod_limits};
 use super::sandbox::{Node, groups_policy, id, labels, linux_resources, namespaces, seccomp, selinux};
 use super::user_namespace::Mapping;
-use super::{apparmor, restart_all, rules, swap};
+use super::{apparmor, restart_all, rules, swap, volume_mount};
 use k8s_cri::v1 as cri;
 use k8s_openapi::api::core::v1::{Container, EphemeralContainer, Pod, PodSpec};
 use std::collections::{BTreeMap, HashMap};
@@ -162,8 +162,8 @@ fn security(
         ns.pid = i32::from(cri::NamespaceMode::Target);
         ns.target_id.clone_from(t);
     }
-    let mut groups = of_pod.and_then(|s| s.supplemental_groups.clone()).unwrap_or_default();
-    groups.extend(of_pod.and_then(|s| s.fs_group));
+    let mut groups = Vec::from_iter(of_pod.and_then(|s| s.fs_group));
+    groups.extend(of_pod.iter().flat_map(|s| s.supplemental_groups.iter().flatten()));
     for group in parts.volume_groups.iter().copied().map(i64::from) {
         if !groups.contains(&group) {
             groups.push(group);
@@ -267,7 +267,7 @@ pub fn config(
         .filter(|p| !p.is_empty())
         .unwrap_or_else(|| "/dev/termination-log".into());
     mounts.push(cri::Mount {
-        container_path: message_path.clone(),
+        container_path: volume_mount::absolute(&message_path),
         host_path: node.termination_file(uid, &c.name, parts.attempt).to_string_lossy().into_owned(),
         selinux_relabel: true,
         ..cri::Mount::default()

@@ -8,7 +8,8 @@ use super::observed::{
 };
 use super::phase::{ended, phase};
 use super::resources::qos;
-use super::{final_status, pod_level, restart_all, rules};
+use super::volume_mount::container_path;
+use super::{final_status, pod_level, restart_all, rules, termination_message};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{
     Container, ContainerState, ContainerStateRunning, ContainerStateTerminated, ContainerStateWaiting,
@@ -246,11 +247,9 @@ fn container_status(
             });
             // That of the image is not known.
             out.stop_signal = c.lifecycle.as_ref().and_then(|l| l.stop_signal.clone());
-            if kind != Kind::Ephemeral {
-                out.resources =
-                    Some(current_resources(c, s, view.state.actuated.containers.get(&c.name).copied(), old));
-                out.allocated_resources = c.resources.as_ref().and_then(|r| r.requests.clone());
-            }
+            out.resources =
+                Some(current_resources(c, s, view.state.actuated.containers.get(&c.name).copied(), old));
+            out.allocated_resources = c.resources.as_ref().and_then(|r| r.requests.clone());
             if let Some(b) = before {
                 let of_before = state_of(b, None, "");
                 if of_before.terminated.is_some() {
@@ -390,7 +389,7 @@ fn default_reason(has_init: bool) -> &'static str {
 
 fn mounts(c: &Container, newest: Option<&ObservedContainer>) -> Option<Vec<VolumeMountStatus>> {
     let mode = |m: &VolumeMount| {
-        let recursive = newest.is_some_and(|observed| observed.read_only_trees.contains(&m.mount_path));
+        let recursive = newest.is_some_and(|observed| observed.read_only_trees.contains(&container_path(m)));
         let mode = if recursive { "Enabled" } else { "Disabled" };
         mode.to_owned()
     };
@@ -561,12 +560,14 @@ pub fn generate(view: &View<'_>, wait: &Waiting, terminal: bool) -> PodStatus {
         .map(|c| container_status(view, spec, c, Kind::Regular, wait, terminal))
         .collect();
     regular.sort_by(|a, b| a.name.cmp(&b.name));
-    let ephemeral: Vec<ContainerStatus> = spec
+    let mut ephemeral: Vec<ContainerStatus> = spec
         .ephemeral_containers
         .iter()
         .flatten()
         .map(|e| container_status(view, spec, &super::spec::ephemeral(e), Kind::Ephemeral, wait, terminal))
         .collect();
+    ephemeral.sort_by(|a, b| a.name.cmp(&b.name));
+    termination_message::shorten([&mut init, &mut regular, &mut ephemeral]);
 
     let has_ended = view.state.finished && view.is_terminating();
     if has_ended {

@@ -1,7 +1,93 @@
-//! Which volumes containers use, and options of their mounts. Source: kubelet `GetPodVolumeNames`, `resolveRecursiveReadOnly`.
+//! Which volumes containers use, and paths and options of their mounts. Source: kubelet `GetPodVolumeNames`, `makeMounts`,
+//! `getNestedMountpoints`.
 
+use super::env::{Budget, TooLarge};
 use super::spec::ephemeral;
 use k8s_openapi::api::core::v1::{Container, PodSpec, VolumeMount};
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+/// Why a mount has no valid `subPath` (`CreateContainerConfigError`).
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum SubPathError {
+    /// These variables are missing or empty. Without them, the container would get more of the volume than its part.
+    #[error("missing value for {0}")]
+    Missing(String),
+    /// The path is absolute.
+    #[error("error SubPath `{0}` must not be an absolute path")]
+    Absolute(String),
+    /// The path contains `..`.
+    #[error("unable to provision SubPath `{0}`: must not contain '..'")]
+    Backstep(String),
+    /// The path is too long.
+    #[error(transparent)]
+    TooLarge(#[from] TooLarge),
+}
+
+/// The part of its volume that a mount selects, if any.
+pub fn sub_path(
+    m: &VolumeMount,
+    vars: &BTreeMap<String, String>,
+    budget: &mut Budget,
+) -> Result<Option<String>, SubPathError> {
+    let mut missing = BTreeSet::new();
+    let value = |name: &str| {
+        let found = vars.get(name).filter(|value| !value.is_empty());
+        missing.extend(found.is_none().then(|| name.to_owned()));
+        found
+    };
+    let path = match m.sub_path_expr.as_deref().unwrap_or_default() {
+        "" => m.sub_path.clone().unwrap_or_default(),
+        expression => budget.expand_by(expression, value)?,
+    };
+    if !missing.is_empty() {
+        Err(SubPathError::Missing(Vec::from_iter(missing).join(", ")))
+    } else if path.starts_with('/') {
+        Err(SubPathError::Absolute(path))
+    } else if path.split('/').any(|part| part == "..") {
+        Err(SubPathError::Backstep(path))
+    } else {
+        Ok(Some(path).filter(|path| !path.is_empty()))
+    }
+}
+
+/// A path in a container, from its root and without `.`, `..` and needless slashes.
+pub(super) fn absolute(path: &str) -> String {
+    let mut parts = Vec::new();
+    for part in path.split('/').filter(|part| !matches!(*part, "" | ".")) {
+        match part {
+            ".." => _ = parts.pop(),
+            name => parts.push(name),
+        }
+    }
+    format!("/{}", parts.join("/"))
+}
+
+/// Where the runtime mounts a volume. The API accepts relative paths.
+pub fn container_path(m: &VolumeMount) -> String {
+    if m.mount_path.starts_with('/') { m.mount_path.clone() } else { absolute(&m.mount_path) }
+}
+
+/// The paths within a volume at which containers mount something else.
+pub fn nested_mount_points(spec: &PodSpec, volume: &str) -> BTreeSet<PathBuf> {
+    let regular = spec.containers.iter().chain(spec.init_containers.iter().flatten());
+    let of_debuggers = spec.ephemeral_containers.iter().flatten().map(|e| &e.volume_mounts);
+    let mut found = BTreeSet::new();
+    for mounts in regular.map(|c| &c.volume_mounts).chain(of_debuggers).flatten() {
+        for own in mounts.iter().filter(|m| m.name == volume).map(|m| absolute(&m.mount_path)) {
+            let below = |m: &VolumeMount| {
+                Some(Path::new(&absolute(&m.mount_path)).strip_prefix(&own).ok()?.to_owned())
+            };
+            let all: BTreeSet<PathBuf> =
+                mounts.iter().filter_map(below).filter(|path| path != Path::new("")).collect();
+            // A mount within another one needs its directory there.
+            found.extend(
+                all.iter().filter(|path| !path.ancestors().skip(1).any(|outer| all.contains(outer))).cloned(),
+            );
+        }
+    }
+    found
+}
 
 /// Whether a container uses a volume of its pod, as a directory or as a block device.
 pub fn uses(c: &Container, volume: &str) -> bool {
@@ -66,6 +152,45 @@ mod tests {
         let used = ["a", "b", "d", "unused"].map(|volume| is_used(&spec, volume));
         assert_eq!(used, [true, true, true, false]);
         assert!(uses(&spec.containers[0], "a") && !uses(&spec.containers[0], "d"));
+    }
+
+    #[test]
+    fn a_sub_path_needs_all_its_variables_and_stays_in_the_volume() {
+        let vars =
+            [("A", "a"), ("EMPTY", ""), ("UP", "..")].map(|(name, value)| (name.into(), value.into())).into();
+        for (expression, expected) in [
+            ("", Ok(None)),
+            ("$(A)/$$(B)/..b", Ok(Some("a/$(B)/..b"))),
+            ("$(EMPTY)", Err("missing value for EMPTY")),
+            ("$(Z)/$(A)/$(B)/$(Z)", Err("missing value for B, Z")),
+            ("/$(A)", Err("error SubPath `/a` must not be an absolute path")),
+            ("a/$(UP)/b", Err("unable to provision SubPath `a/../b`: must not contain '..'")),
+        ] {
+            let mount = VolumeMount { sub_path_expr: Some(expression.into()), ..VolumeMount::default() };
+            let found = sub_path(&mount, &vars, &mut Budget::of("paths")).map_err(|error| error.to_string());
+            assert_eq!(found.as_ref().map(Option::as_deref).map_err(String::as_str), expected);
+        }
+    }
+
+    #[test]
+    fn a_relative_mount_path_begins_at_the_root() {
+        let of =
+            |path: &str| container_path(&VolumeMount { mount_path: path.into(), ..VolumeMount::default() });
+        assert_eq!(["data", "./a//b/", "../a", "/a/"].map(of), ["/data", "/a/b", "/a", "/a/"]);
+    }
+
+    #[test]
+    fn mount_points_of_all_containers_are_within_the_volume() {
+        let mounts = |own: &str, others: &[&str]| {
+            let others = others.iter().map(|path| json!({"name": "other", "mountPath": path}));
+            let all = Vec::from_iter(others.chain([json!({"name": "v", "mountPath": own})]));
+            json!([{"name": "c", "volumeMounts": all}])
+        };
+        let spec = json!({
+            "containers": mounts("/a/", &["/a/b/c/", "/a/b/c/d", "/ab", "/a/../out"]),
+            "initContainers": mounts("x", &["/x/i", "/a/not"]), "ephemeralContainers": mounts("/x", &["/x/e"])});
+        let found = nested_mount_points(&serde_json::from_value(spec).unwrap(), "v");
+        assert_eq!(found, ["b/c", "e", "i"].map(PathBuf::from).into());
     }
 
     #[test]

@@ -608,13 +608,12 @@ impl MessageFiles {
         let file = self.containers.join(&container.name).join(container.attempt.to_string());
         let mut text = read_end(&file, MESSAGE_MAX).await;
         let fallback = c.annotations.get(MESSAGE_POLICY).is_some_and(|p| p == "FallbackToLogsOnError");
-        if text.is_empty() && fallback && container.exit_code != 0 {
+        // The log of a container that never ran has at most crun's copy of the error, which must stay as the call has returned it.
+        if text.is_empty() && fallback && container.exit_code != 0 && container.started_at > 0 {
             let log = self.logs.join(&container.name).join(format!("{}.log", container.attempt));
             text = crate::logs::tail_text(&log, 80, 2048).await;
         }
-        if !text.is_empty() {
-            container.message = text;
-        }
+        container.message = skep_pods_lifecycle::pod::termination_message::join(&container.message, &text);
     }
 }
 
@@ -670,6 +669,21 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn only_a_container_that_has_run_gets_its_log_as_its_message() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir(dir.path().join("c")).unwrap();
+        std::fs::write(dir.path().join("c/0.log"), "2026-01-01T00:00:00Z stderr F last\n").unwrap();
+        let files = MessageFiles { containers: PathBuf::new(), logs: dir.path().to_path_buf() };
+        let annotations = [(MESSAGE_POLICY.to_owned(), "FallbackToLogsOnError".to_owned())].into();
+        let listed = cri::Container { annotations, ..cri::Container::default() };
+        for (started_at, expected) in [(1, "last\n"), (0, "")] {
+            let mut ended = Container { name: "c".into(), exit_code: 1, started_at, ..Container::default() };
+            files.fill(&mut ended, &listed).await;
+            assert_eq!(ended.message, expected);
+        }
+    }
+
+    #[tokio::test]
     async fn long_termination_messages_lose_their_beginning() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("c").join("0");
@@ -681,6 +695,6 @@ mod tests {
         assert_eq!(container.message, "by the runtime");
         std::fs::write(file, format!("begin{}end", "-".repeat(4092))).unwrap();
         files.fill(&mut container, &cri::Container::default()).await;
-        assert_eq!(container.message, format!("n{}end", "-".repeat(4092)));
+        assert_eq!(container.message, format!("by the runtime: n{}end", "-".repeat(4092)));
     }
 }

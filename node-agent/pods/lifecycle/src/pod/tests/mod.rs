@@ -6,6 +6,7 @@ mod clocks;
 mod endpoint_removal;
 mod evicting;
 mod isolation;
+mod kubelet;
 mod losses;
 mod parts;
 mod pod_limits;

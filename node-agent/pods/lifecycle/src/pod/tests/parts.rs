@@ -203,8 +203,13 @@ fn missing_references_are_reported() {
         of(json!({"configMapKeyRef": {"name": "cm", "key": "z"}})).to_string(),
         "couldn't find key z in ConfigMap d/cm"
     );
-    assert!(matches!(of(json!({"secretKeyRef": {"name": "s", "key": "bin"}})), env::EnvError::NotText(_)));
     assert!(matches!(of(json!({"fieldRef": {"fieldPath": "spec.x"}})), env::EnvError::Unsupported(_)));
+}
+
+#[test]
+fn a_secret_that_is_no_text_does_not_keep_a_container_from_starting() {
+    let all = environment(json!({"name": "c", "envFrom": [{"secretRef": {"name": "s"}}]}), false).unwrap();
+    assert_eq!(all["bin"], "\u{fffd}");
 }
 
 #[test]

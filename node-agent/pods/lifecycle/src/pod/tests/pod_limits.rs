@@ -26,8 +26,13 @@ fn containers_see_the_limits_of_their_pod() {
     };
     assert_eq!(of(0), (200_000, 2048, 64 << 20, 4 << 20));
     assert_eq!(of(1), (200_000, 2048, 16 << 20, 4 << 20), "its own limit is smaller");
-    let field = |name: &str| env::resource(&p, name, None, "limits.memory", 0, &Sources::default()).unwrap();
+    let field = |name: &str| resource(&p, name, "limits.memory", &Sources::default());
     assert_eq!([field("a"), field("b")], ["67108864", "16777216"]);
+}
+
+fn resource(p: &Pod, container: &str, name: &str, sources: &Sources) -> String {
+    let field = serde_json::from_value(json!({"containerName": container, "resource": name})).unwrap();
+    env::resource(p, None, &field, sources).unwrap()
 }
 
 #[test]
@@ -38,7 +43,7 @@ fn limit_of_zero_is_none() {
         allocatable: [("cpu".to_owned(), 2000), ("memory".to_owned(), 1 << 30)].into(),
         ..Sources::default()
     };
-    let of = |p: &Pod, name: &str| env::resource(p, "a", None, name, 0, &sources).unwrap();
+    let of = |p: &Pod, name: &str| resource(p, "a", name, &sources);
     let names = ["limits.cpu", "limits.memory", "limits.hugepages-2Mi"];
     assert_eq!(names.map(|name| of(&pod(spec.clone()), name)), ["2", "1073741824", "0"]);
     spec["resources"] = json!({"limits": {"cpu": "1", "memory": "64Mi", "hugepages-2Mi": "4Mi"}});
