@@ -20,6 +20,7 @@ pub mod matrix;
 mod nodes;
 mod number;
 pub mod objects;
+pub mod pods;
 mod programs;
 pub mod reach;
 pub mod servers;

@@ -12,6 +12,7 @@ mod dns_port;
 mod dual_stack;
 mod ecosystem;
 mod gateway;
+mod generated_pods;
 mod helm;
 mod host;
 mod incidents;

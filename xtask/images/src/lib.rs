@@ -9,6 +9,7 @@ pub mod crowd;
 pub mod http;
 pub mod load;
 pub mod reach;
+pub mod report;
 pub mod resolve;
 pub mod serve;
 pub mod shell;

@@ -16,6 +16,8 @@ use crate::run::{command, wrapped};
 
 /// Where a node sees its directory ([`Config::node_dir`]). By default, Skep's agent has its data there.
 pub(crate) const NODE_DIR: &str = "/run/skep";
+/// The file in a cluster's directory that is the resolver configuration of its kubelets, if it exists.
+pub const RESOLV_CONF: &str = "resolv.conf";
 /// Directories that each node has for itself, because programs have fixed paths there.
 pub(super) const OWN_DIRECTORIES: [&str; 3] = ["/run", "/var/lib", "/var/log"];
 /// Sysctls of the whole machine that a kubelet changes.
@@ -82,6 +84,7 @@ pub(super) fn beside_runtime(config: &Config, node: &Node) -> Result<Command> {
 }
 
 fn settings(config: &Config, node: &Node, cgroup: &Path, dns: &str) -> Value {
+    let resolver = Some(config.dir.join(RESOLV_CONF)).filter(|file| file.exists()).unwrap_or_default();
     json!({
         "apiVersion": "kubelet.config.k8s.io/v1beta1", "kind": "KubeletConfiguration",
         "authentication": {"anonymous": {"enabled": true}, "webhook": {"enabled": false}},
@@ -96,7 +99,7 @@ fn settings(config: &Config, node: &Node, cgroup: &Path, dns: &str) -> Value {
         // Less than 0 needs a capability that a machine which is a container itself does not have.
         "oomScoreAdj": 0,
         // Nodes reach no name server. By default, the directory for volume plugins is created in `/usr`.
-        "resolvConf": "", "volumePluginDir": "/var/lib/kubelet/volume-plugins",
+        "resolvConf": resolver, "volumePluginDir": "/var/lib/kubelet/volume-plugins",
     })
 }
 

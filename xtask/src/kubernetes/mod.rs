@@ -6,6 +6,7 @@ pub(crate) mod cilium;
 pub(crate) mod control_plane;
 pub(crate) mod k3s;
 pub(crate) mod kubelet;
+pub mod plain;
 mod plugin;
 
 use std::ffi::OsString;

@@ -14,7 +14,7 @@ use skep_images::crowd::{self, Datagrams};
 use skep_images::load::{self, Plan, Transport};
 use skep_images::reach::{self, Target};
 use skep_images::serve::{self, State};
-use skep_images::{resolve, shell};
+use skep_images::{report, resolve, shell};
 
 const USAGE: &str = "\
 skep-demo: a server that responds with the name of its pod, and clients for tests
@@ -36,6 +36,7 @@ skep-demo: a server that responds with the name of its pod, and clients for test
   skep-demo crowd SERVER:PORT IP... [--ports 1] [--streams 1] [--strays 0]
                                                                   keep UDP streams to the ports from 1001 of Services, and send stray packets to their server
   skep-demo dial IP... [--ports 1] [--count 1]                    keep opening TCP connections to these ports, where nothing answers
+  skep-demo report [WORD]...                                      print what the container sees, by the steps in the variable STEPS
   skep-demo sleep                                                 wait for SIGTERM
   skep-demo exit [CODE]                                           exit at once
 ";
@@ -43,7 +44,12 @@ skep-demo: a server that responds with the name of its pod, and clients for test
 fn main() -> ExitCode {
     let mut words = std::env::args().skip(1);
     let mode = words.next().unwrap_or_default();
-    match Args::parse(words).and_then(|args| run(&mode, &args)) {
+    let result = match mode.as_str() {
+        // It takes any arguments, and handles SIGTERM itself.
+        "report" => report::run().map(ExitCode::from).map_err(text),
+        _ => Args::parse(words).and_then(|args| run(&mode, &args)),
+    };
+    match result {
         Ok(code) => code,
         Err(error) => {
             eprintln!("skep-demo: {error}");
