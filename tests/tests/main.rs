@@ -23,6 +23,7 @@ mod network_policy;
 mod networks;
 mod pressure;
 mod rotation;
+mod runtime;
 mod server_kill;
 mod servers;
 mod services;

@@ -28,6 +28,7 @@ const TESTS: &[(&str, &str)] = &[
         "install",
         "without_package::slow::node_uses_the_containerd_of_its_machine_and_leaves_other_containers_alone",
     ),
+    ("clusters", "runtime::only_pods_that_share_processes_have_a_pause_container"),
     ("clusters", "alone::nodes::a_node_has_a_cgroup_that_is_removed_with_the_cluster"),
     ("install", "without_package::programs_without_a_package_become_a_node"),
     ("clusters", "alone::containerd::imported_images_run_and_are_removed_with_the_cluster"),
