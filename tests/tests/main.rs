@@ -18,6 +18,7 @@ mod host;
 mod incidents;
 mod isolation;
 mod kubectl;
+mod logs;
 mod matrix;
 mod network_policy;
 mod networks;
