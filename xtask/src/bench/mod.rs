@@ -10,6 +10,7 @@ mod churn;
 mod container;
 mod dataplane;
 mod definitions;
+mod everyday;
 pub mod failover;
 mod floors;
 mod footprint;
@@ -190,6 +191,11 @@ const BENCHES: &[Bench] = &[
         name: "definitions",
         about: "memory and start of a server with 400 generated CustomResourceDefinitions; with --against DIR, with those in its JSON files",
         run: definitions::run,
+    },
+    Bench {
+        name: "everyday",
+        about: "exec, logs, cp, port-forward, Jobs, rolling updates, custom objects and deletion through kubectl, compared with Kubernetes in --against DIR",
+        run: everyday::run,
     },
     Bench {
         name: "failover",

@@ -133,6 +133,7 @@ pub(super) const STEPS: &[Step] = &[
         .with(&["kubernetes"]),
     step(Figures, "bench-burner", "kube-burner on nodes of kwok", measure!(r#"burner --against "$kubernetes""#)).with(&["kubernetes"]),
     step(Figures, "bench-node", "comparison with k3s", measure!(r#"node --against "$kubernetes""#)).with(&["kubernetes"]),
+    step(Figures, "bench-everyday", "everyday work with kubectl", measure!(r#"everyday --against "$kubernetes""#)).with(&["kubernetes"]),
     step(Figures, "bench-store", "comparison with etcd", measure!(r#"store --against "$kubernetes""#)).with(&["kubernetes"]),
     step(Figures, "bench-definitions", "a server with many definitions", measure!("definitions")),
     step(Figures, "bench-churn", "a million deleted objects", measure!("churn")),
