@@ -290,6 +290,29 @@ fn select(
 mod tests {
     use super::*;
 
+    #[tokio::test]
+    async fn volumes_have_the_modes_of_the_kubelet_and_the_last_item_of_a_path() {
+        use std::os::unix::fs::PermissionsExt;
+        let dir = tempfile::tempdir().unwrap();
+        let node =
+            skep_pods_lifecycle::pod::sandbox::Node { data_dir: dir.path().into(), ..Default::default() };
+        let api = skep_pods_api_client::Api::new(skep_memory_api::Api::start(), "n");
+        let volumes = Volumes::new(api, node.into());
+        let items = [("a", "metadata.uid"), ("./a", "metadata.name")]
+            .map(|(path, field)| serde_json::json!({"path": path, "fieldRef": {"fieldPath": field}}));
+        let pod = serde_json::json!({"metadata": {"namespace": "d", "name": "p", "uid": "u"}, "spec": {
+            "containers": [{"name": "c", "volumeMounts": [{"name": "map", "mountPath": "/m"}, {"name": "own", "mountPath": "m/own"}]}],
+            "volumes": [{"name": "map", "configMap": {"name": "none", "optional": true}}, {"name": "own", "downwardAPI": {"items": items}}]}});
+        volumes.set_up(&serde_json::from_value(pod).unwrap(), None, &[]).await.unwrap();
+        let at = |path: &str| dir.path().join(format!("pods/u/volumes/kubernetes.io~{path}"));
+        for (path, mode) in
+            [("configmap/map", 0o777), ("configmap/map/own", 0o755), ("downward-api/own", 0o1777)]
+        {
+            assert_eq!(at(path).metadata().unwrap().permissions().mode() & 0o7777, mode, "{path}");
+        }
+        assert_eq!(std::fs::read_to_string(at("downward-api/own/a")).unwrap(), "p");
+    }
+
     #[test]
     fn a_projected_volume_names_the_missing_keys_of_all_parts() {
         let items = vec![KeyToPath { key: "k".into(), ..KeyToPath::default() }];

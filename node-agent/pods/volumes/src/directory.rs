@@ -348,5 +348,6 @@ mod tests {
             let accepted = kinds.into_iter().filter(|kind| host_path(&at(name), kind).is_ok());
             assert_eq!(accepted.collect::<Vec<_>>().join(" "), right, "{name}");
         }
+        assert!(host_path(Path::new("/dev/null"), "Socket").unwrap_err().ends_with("is not a socket file"));
     }
 }

@@ -121,6 +121,6 @@ mod tests {
         for text in ["", "Busybox", "a b", "a:", "a//b", "a/b.", "a@sha256:1", "-a", "r.example/", &id] {
             assert!(text.parse::<ImageName>().is_err(), "{text}");
         }
-        assert!("a/B".parse::<ImageName>().unwrap_err().contains("lowercase"));
+        assert!("a/B".parse::<ImageName>().unwrap_err().ends_with("name (a/B) must be lowercase"));
     }
 }
