@@ -23,6 +23,8 @@ const AT_ONCE: usize = 16;
 const PAUSE: Duration = Duration::from_secs(1);
 /// A kubelet reports one change in several steps. Its result counts once it has stayed the same for this long.
 const QUIET: Duration = Duration::from_secs(3);
+/// The time limit for a stage under a kubelet, which needs minutes on a busy machine.
+const KUBELET_LIMIT: Duration = Duration::from_secs(600);
 /// How long a result has to stay the same if it is not the expected one.
 const PATIENCE: Duration = Duration::from_secs(10);
 /// Reasons of containers that wait without an error.
@@ -178,7 +180,9 @@ impl Life<'_> {
                 address.clone_into(&mut self.address);
             }
             let warnings = self.warnings(&pod)?;
-            let is_late = began.elapsed() > wait::LIMIT;
+            let is_late = began.elapsed() > if expected.is_some() { wait::LIMIT } else { KUBELET_LIMIT };
+            // What a kubelet has not finished is nothing to compare with.
+            ensure!(!is_late || expected.is_some(), "the kubelet has not reached the stage {stage:?}");
             if !is_late && !self.has_reached(stage, &pod, &warnings)? {
                 last.0 = Value::Null;
                 continue;
