@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::os::unix::fs::MetadataExt as _;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -90,6 +91,22 @@ fn end(pod: &Value) -> Option<&Value> {
     has_ended.then(|| &pod["status"]["containerStatuses"][0]["state"]["terminated"])
 }
 
+/// crun differs from runc in all these.
+fn behaves_as_under_runc(cluster: &TestCluster) -> Result<()> {
+    let mut pod = objects::pod("stranger", &["sleep"], "Always");
+    pod["spec"]["securityContext"]["runAsUser"] = json!(4242);
+    cluster.create(PODS, &pod)?;
+    cluster.wait_pod_ready("stranger")?;
+    let script = "cat /proc/1/environ /proc/mounts\nenv\ncat /proc/self/oom_score_adj\n";
+    let printed = cluster.kubectl_input(&["exec", "-i", "stranger", "--", "/skep-demo", "shell"], script)?;
+    for expected in ["HOME=/\0", "HOME=/\n", " /dev/shm tmpfs rw,nosuid,nodev,noexec", "$ 1000\n"] {
+        assert!(printed.contains(expected), "{expected:?} is not in {printed}");
+    }
+    cluster.kubectl(&["exec", "stranger", "--", "/skep-demo", "exit"])?;
+    assert_ne!(fs::metadata("/dev/null")?.uid(), 4242, "the pod owns the null device of the machine");
+    Ok(())
+}
+
 #[test]
 fn only_pods_that_share_processes_have_a_pause_container() -> Result<()> {
     let cluster = TestCluster::start_nodes(1)?;
@@ -122,6 +139,11 @@ fn only_pods_that_share_processes_have_a_pause_container() -> Result<()> {
         .kubectl_input(&["exec", "-i", "plain", "-c", "second", "--", "/skep-demo", "shell"], script)?;
     assert!(printed.contains("plain\n1\n0\n"), "{printed}");
 
+    let runc =
+        daemons::paths(&cluster.config, cluster.node(1)?).containerd_state.with_file_name("runc/k8s.io");
+    assert!(!kernel::subdirectories(&runc).is_empty(), "a pod with a pause container runs with runc");
+    behaves_as_under_runc(&cluster)?;
+
     // More than its limit, in memory.
     let mut greedy = objects::pod("greedy", &["fill", "/dev/shm/a", "--mib", "48"], "Never");
     greedy["spec"]["containers"][0]["resources"] = json!({"limits": {"memory": "16Mi"}});
@@ -143,8 +165,13 @@ fn exit_code(job: usize) -> u8 {
     if job.is_multiple_of(5) { 1 + (job % 120) as u8 } else { 0 }
 }
 
+/// Every tenth Job prints more than pipes hold.
+fn lines(job: usize) -> usize {
+    if job % 10 == 1 { 40_000 } else { 1000 }
+}
+
 fn job(number: usize) -> Value {
-    let steps = [Step::Out(1000, format!("line of {number}\n")), Step::Exit(exit_code(number))];
+    let steps = [Step::Out(lines(number), format!("line of {number}\n")), Step::Exit(exit_code(number))];
     let template = json!({"metadata": {"labels": {"number": number.to_string()}}, "spec": reporting("", &steps)["spec"]});
     json!({"metadata": {"name": format!("job-{number}")}, "spec": {"backoffLimit": 0, "template": template}})
 }
@@ -171,7 +198,7 @@ fn run_jobs(
             if log.is_none() && is_right {
                 continue;
             }
-            if !is_right || log != Some(format!("line of {number}\n").repeat(1000)) {
+            if !is_right || log != Some(format!("line of {number}\n").repeat(lines(number))) {
                 wrong.push(format!(
                     "job-{number}: {:?} lines, {}",
                     log.map(|log| log.lines().count()),

@@ -35,8 +35,13 @@ impl Bundle {
         Bundle(self.0.with_file_name(id))
     }
 
+    /// The file with the OCI specification.
+    pub(crate) fn config(&self) -> PathBuf {
+        self.0.join("config.json")
+    }
+
     pub(crate) fn spec(&self) -> Result<Spec> {
-        let text = fs::read(self.0.join("config.json")).cannot("read config.json")?;
+        let text = fs::read(self.config()).cannot("read config.json")?;
         serde_json::from_slice(&text).cannot("read config.json")
     }
 

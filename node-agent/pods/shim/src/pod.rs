@@ -117,8 +117,8 @@ impl Pod {
         if let Some(shared) = spec.shared() {
             let holder = Holder::start(shared).await?;
             let _ = self.holder.set(holder.thread);
-            let live = (Child { pid: holder.thread, exit: Arc::default() }, Streams::default()).into();
-            let process = Arc::new(Process { live, ..Process::default() });
+            let child = Child { pid: holder.thread, exit: Arc::default() };
+            let process = Arc::new(Process::created(Paths::default(), child, Streams::default()));
             return Ok(Task::Sandbox(Arc::new(Sandbox {
                 bundle,
                 holder: Mutex::new(Some(holder)),

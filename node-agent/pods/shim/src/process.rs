@@ -5,12 +5,16 @@ use crate::reaper::{Child, Exit};
 use crate::stdio::{Paths, Streams};
 use crate::sys;
 use containerd_shim_protos::api::Status;
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 use tokio::sync::SetOnce;
+use tokio::time::timeout;
 
 /// containerd's clients go on after this error.
 pub(crate) const FINISHED: Error = Error::NotFound("process already finished");
+/// For at least so long, a containerd that waits for the end of a process can read the rest of its output.
+const DELIVERY: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
 pub(crate) struct Process {
@@ -22,9 +26,39 @@ pub(crate) struct Process {
     pub(crate) starting: tokio::sync::Mutex<()>,
     /// The end as containerd learns it, after all that must come first.
     pub(crate) exit: SetOnce<Exit>,
+    /// Each call of containerd that waits for the end has a clone.
+    waiters: Arc<()>,
 }
 
 impl Process {
+    /// One that the runtime has not created yet.
+    pub(crate) fn new(paths: Paths) -> Self {
+        Process { paths, ..Process::default() }
+    }
+
+    pub(crate) fn created(paths: Paths, child: Child, streams: Streams) -> Self {
+        Process { paths, live: (child, streams).into(), ..Process::default() }
+    }
+
+    /// Waits for the end on behalf of containerd.
+    pub(crate) async fn wait(&self) -> Exit {
+        let _waiter = self.waiters.clone();
+        self.exit.wait().await.clone()
+    }
+
+    /// Waits until containerd has read all output: version 1.6 closes the pipes as soon as it learns of the end. Time in which
+    /// containerd does not run does not count.
+    pub(crate) async fn await_delivery(&self) {
+        let Some(streams) = self.streams() else { return };
+        loop {
+            let is_awaited = || Arc::strong_count(&self.waiters) > 1;
+            let was_awaited = is_awaited();
+            if timeout(DELIVERY, streams.delivered()).await.is_ok() || (was_awaited && is_awaited()) {
+                return;
+            }
+        }
+    }
+
     pub(crate) fn pid(&self) -> u32 {
         self.live.get().map_or(0, |(child, _)| child.pid)
     }

@@ -52,10 +52,11 @@ impl Runtime {
         self.run(self.call("start"), &[]).await
     }
 
-    /// Starts another process, whose specification is in JSON.
-    pub(crate) async fn exec(&self, process: &[u8], ends: Ends) -> Result<Child> {
+    /// Starts another process, whose specification is in JSON. crun would leave it containerd's protection from the OOM killer.
+    pub(crate) async fn exec(&self, process: &[u8], oom_score: Option<i64>, ends: Ends) -> Result<Child> {
         let (mut call, file) = (self.call("exec"), self.input(process)?);
         call.command.arg("--detach").arg("--process").arg(&file.0);
+        oom_score.into_iter().for_each(|score| sys::set_oom_score(&mut call.command, score));
         self.launch(call, ends).await
     }
 

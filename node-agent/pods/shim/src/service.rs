@@ -202,8 +202,7 @@ impl shim_async::Task for Service {
     }
 
     async fn wait(&self, _: &Call, request: WaitRequest) -> Answer<WaitResponse> {
-        let Exit { status, time } =
-            self.process(&request.id, &request.exec_id).await?.exit.wait().await.clone();
+        let Exit { status, time } = self.process(&request.id, &request.exec_id).await?.wait().await;
         Ok(WaitResponse { exit_status: status, exited_at: Some(time).into(), ..Default::default() })
     }
 

@@ -3,9 +3,12 @@
 //! The process gets pipes of its own. It can open them again as `/dev/stdout`, and does not notice a restart of containerd.
 
 use crate::error::{Context as _, Error, Result};
+use crate::reaper::{Child, Exit};
 use crate::sys;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
+use nix::sys::stat::{Mode, SFlag, fchmod, makedev, mknod};
 use parking_lot::Mutex;
+use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::PathBuf;
@@ -16,6 +19,7 @@ use std::time::Duration;
 use tokio::io::{AsyncWriteExt as _, Interest};
 use tokio::net::UnixListener;
 use tokio::net::unix::pipe::{OpenOptions, Receiver, Sender};
+use tokio::sync::{SetOnce, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
@@ -50,17 +54,19 @@ pub(crate) struct Streams {
     /// Keeps the input open while containerd restarts.
     writer: Mutex<Option<Sender>>,
     terminal: Weak<Receiver>,
+    /// Each output that is still open has a receiver.
+    open_outputs: watch::Sender<()>,
 }
 
 impl Streams {
     /// Connects a process that `launch` starts. `socket` is the path of the shim's socket, and `is_logged` says whether containerd
     /// reads the output again after a restart.
-    pub(crate) async fn connect<T>(
+    pub(crate) async fn connect(
         paths: &Paths,
         socket: &str,
         is_logged: bool,
-        launch: impl AsyncFnOnce(Ends) -> Result<T>,
-    ) -> Result<(T, Self)> {
+        launch: impl AsyncFnOnce(Ends) -> Result<Child>,
+    ) -> Result<(Child, Self)> {
         let mut streams = Streams::default();
         let input = streams.open_input(&paths.input)?;
         let output = Output::open(&paths.output, is_logged).await?;
@@ -68,7 +74,8 @@ impl Streams {
             let console = Console::listen(socket)?;
             let launched = launch(Ends::Terminal(console.path.clone())).await?;
             let terminal = timeout(OPEN_LIMIT, console.receive()).await.cannot("receive the terminal")?;
-            terminal.and_then(|end| streams.attach(end, input, output)).cannot("connect the terminal")?;
+            let attached = terminal.and_then(|end| streams.attach(end, input, output, launched.exit.clone()));
+            attached.cannot("connect the terminal")?;
             return Ok((launched, streams));
         }
         let errors = Output::open(&paths.errors, is_logged).await?;
@@ -92,7 +99,8 @@ impl Streams {
         output: Option<Output>,
         errors: Option<Output>,
     ) -> io::Result<[Stdio; 3]> {
-        let mut ends = [Stdio::null(), Stdio::null(), Stdio::null()];
+        let null = own_null().or_else(|_| File::options().read(true).write(true).open("/dev/null"))?;
+        let mut ends = [null.try_clone()?, null.try_clone()?, null].map(Stdio::from);
         if let Some(input) = input {
             let (theirs, ours) = io::pipe()?;
             let mut ours = Sender::from_owned_fd(ours.into())?;
@@ -102,18 +110,20 @@ impl Streams {
         for (end, output) in ends[1..].iter_mut().zip([output, errors]) {
             let Some(output) = output else { continue };
             let (ours, theirs) = io::pipe()?;
-            self.outputs.get_mut().spawn(output.fill(Receiver::from_owned_fd(ours.into())?));
+            self.spawn_output(output.fill(Receiver::from_owned_fd(ours.into())?));
             *end = theirs.into();
         }
         Ok(ends)
     }
 
-    /// The end of the input hangs the terminal up, which ends the shell of a client that has gone.
+    /// The end of the input hangs the terminal up, which ends the shell of a client that has gone. So does the end of the process,
+    /// whose children may keep the terminal open.
     fn attach(
         &mut self,
         terminal: OwnedFd,
         input: Option<Receiver>,
         output: Option<Output>,
+        exit: Arc<SetOnce<Exit>>,
     ) -> io::Result<()> {
         fcntl(&terminal, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
         let mut writer = Sender::from_owned_fd_unchecked(terminal.try_clone()?)?;
@@ -126,17 +136,30 @@ impl Streams {
                 std::future::pending().await
             }
         };
-        self.outputs.get_mut().spawn(async move {
+        self.spawn_output(async move {
             let Some(mut output) = output else { return typing.await };
             tokio::select! {
                 () = typing => {}
                 // A terminal reports its end as an error.
-                _ = copy(&reader, &mut output.writer) => {}
+                _ = show(&reader, &mut output.writer, &exit) => {}
             }
             drop(reader);
             output.close().await;
         });
         Ok(())
+    }
+
+    fn spawn_output(&mut self, copy: impl Future<Output = ()> + Send + 'static) {
+        let open = self.open_outputs.subscribe();
+        self.outputs.get_mut().spawn(async move {
+            copy.await;
+            drop(open);
+        });
+    }
+
+    /// Waits until the output has ended, and containerd has read all of it.
+    pub(crate) async fn delivered(&self) {
+        self.open_outputs.closed().await;
     }
 
     /// Lets the process read the end of its input, once containerd has closed the pipe, too.
@@ -219,6 +242,43 @@ async fn copy(from: &Receiver, to: &mut Sender) -> io::Result<()> {
     }
 }
 
+/// Copies the output of a terminal until its process has ended, and then what the terminal still holds.
+async fn show(terminal: &Receiver, to: &mut Sender, exit: &SetOnce<Exit>) -> io::Result<()> {
+    /// More than a terminal holds.
+    const LAST_CHUNKS: usize = 64;
+    let mut chunk = vec![0; 4096];
+    while !exit.initialized() {
+        tokio::select! {
+            ready = terminal.readable() => ready?,
+            _ = exit.wait() => break,
+        }
+        match terminal.try_read(&mut chunk) {
+            Ok(0) => return Ok(()),
+            Ok(count) => to.write_all(&chunk[..count]).await?,
+            Err(error) if error.kind() == ErrorKind::WouldBlock => {}
+            Err(error) => return Err(error),
+        }
+    }
+    for _ in 0..LAST_CHUNKS {
+        // The terminal may not have reported these bytes yet.
+        let count = nix::unistd::read(terminal, &mut chunk)?;
+        to.write_all(&chunk[..count]).await?;
+    }
+    Ok(())
+}
+
+/// A null device that nothing else uses, because crun gives the streams of a process to its user. Where devices cannot be made, the
+/// owner of the machine's cannot be changed either.
+fn own_null() -> io::Result<File> {
+    let path = format!("/dev/.null-{}", std::process::id());
+    let _ = fs::remove_file(&path);
+    mknod(&*path, SFlag::S_IFCHR, Mode::empty(), makedev(1, 3))?;
+    let null = File::options().read(true).write(true).open(&path);
+    fs::remove_file(path)?;
+    fchmod(null.as_ref().map_err(io::Error::kind)?, Mode::from_bits_truncate(0o666))?;
+    null
+}
+
 /// The socket through which the runtime sends one terminal.
 struct Console {
     path: PathBuf,
@@ -242,14 +302,13 @@ impl Console {
 
 impl Drop for Console {
     fn drop(&mut self) {
-        let _ = std::fs::remove_file(&self.path);
+        let _ = fs::remove_file(&self.path);
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use nix::sys::stat::Mode;
     use std::process::Command;
 
     #[tokio::test]
@@ -262,13 +321,14 @@ mod tests {
         let launch = async |ends| {
             let Ends::Pipes([_, output, _]) = ends else { panic!("no terminal was asked for") };
             drop(containerd);
-            Command::new("echo").arg("last words").stdout(output).status().cannot("run echo")
+            Command::new("echo").arg("last words").stdout(output).status().cannot("run echo")?;
+            Ok(Child { pid: 0, exit: Arc::default() })
         };
         let (_, streams) = Streams::connect(&paths, "", true, launch).await.unwrap();
-        sleep(Duration::from_millis(50)).await;
-        let restarted = tokio::task::spawn_blocking(|| std::fs::read_to_string(pipe));
+        assert!(timeout(Duration::from_millis(50), streams.delivered()).await.is_err());
+        let restarted = tokio::task::spawn_blocking(|| fs::read_to_string(pipe));
         assert_eq!(restarted.await.unwrap().unwrap(), "last words\n");
-        drop(streams);
+        streams.delivered().await;
     }
 
     #[tokio::test]
@@ -282,7 +342,7 @@ mod tests {
             (streams.open_input(&input).unwrap(), Output::open(&output, false).await.unwrap());
         // As with a terminal, one side ends when all descriptors of the other are closed.
         let (terminal, mut shell) = tokio::net::UnixStream::pair().unwrap();
-        streams.attach(terminal.into_std().unwrap().into(), input, output).unwrap();
+        streams.attach(terminal.into_std().unwrap().into(), input, output, Arc::default()).unwrap();
         let mut client = streams.writer.lock().take().unwrap();
         client.write_all(b"ls").await.unwrap();
         drop(client);

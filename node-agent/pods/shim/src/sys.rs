@@ -2,9 +2,11 @@
 #![allow(unsafe_code)]
 
 use nix::errno::Errno;
+use nix::fcntl::OFlag;
 use nix::libc;
 use nix::sys::signal::Signal;
 use nix::sys::socket::{ControlMessageOwned, MsgFlags, recvmsg};
+use nix::sys::stat::Mode;
 use nix::unistd::ForkResult;
 use std::io::{self, IoSliceMut};
 use std::os::fd::{AsRawFd as _, BorrowedFd, FromRawFd as _, OwnedFd, RawFd};
@@ -37,6 +39,18 @@ pub(crate) fn kill(pid: u32, signal: u32) -> nix::Result<()> {
 pub(crate) fn end_with_parent(command: &mut Command) {
     // SAFETY: the closure makes one system call, and allocates nothing.
     unsafe { command.pre_exec(|| Ok(nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?)) };
+}
+
+/// Gives a command's process this rank for the OOM killer, if the kernel allows it.
+pub(crate) fn set_oom_score(command: &mut Command, score: i64) {
+    let score = score.to_string();
+    let set = move || {
+        let file = nix::fcntl::open(c"/proc/self/oom_score_adj", OFlag::O_WRONLY, Mode::empty());
+        let _ = file.and_then(|file| nix::unistd::write(file, score.as_bytes()));
+        Ok(())
+    };
+    // SAFETY: the closure makes three system calls, and allocates nothing.
+    unsafe { command.pre_exec(set) };
 }
 
 /// Whether a pipe has bytes that nobody has read.

@@ -2,7 +2,7 @@
 
 use crate::workers::context::Context;
 use k8s_openapi::api::core::v1::{Pod, PodSpec};
-use skep_pods_lifecycle::pod::sandbox::{check_hostname, id};
+use skep_pods_lifecycle::pod::sandbox::{check_hostname, id, needs_pause};
 use skep_pods_lifecycle::pod::user_namespace::{self, Mapping};
 
 /// The runtime handler of the pod's RuntimeClass; empty for the runtime's default.
@@ -19,11 +19,24 @@ async fn handler(cx: &Context, spec: &PodSpec) -> Result<String, String> {
     })
 }
 
+/// The handler with Skep's shim, which makes crun treat containers as runc does.
+const WITH_OWN_SHIM: &str = "skep";
+
+/// The handler for a pod that this shim would not run.
+async fn handler_with_pause(cx: &Context, wanted: String) -> Result<String, String> {
+    let default = cx.rt.default_handler().await.map_err(|error| error.to_string())?;
+    let name = if wanted.is_empty() { default.as_deref().unwrap_or_default() } else { &wanted };
+    Ok(if name == WITH_OWN_SHIM { "runc".to_owned() } else { wanted })
+}
+
 /// Runtime handler and users of a new sandbox. Fails if the pod would run without the isolation or the hostname that it asks for.
 pub(crate) async fn prepare(cx: &Context, pod: &Pod) -> Result<(String, Option<Mapping>), String> {
     let Some(spec) = &pod.spec else { return Ok((String::new(), None)) };
     check_hostname(pod, &cx.node)?;
-    let handler = handler(cx, spec).await?;
+    let mut handler = handler(cx, spec).await?;
+    if needs_pause(spec) {
+        handler = handler_with_pause(cx, handler).await?;
+    }
     if !user_namespace::is_required(spec) {
         return Ok((handler, None));
     }

@@ -265,12 +265,14 @@ pub fn linux_resources(k: &CgroupSettings, oom: i64) -> cri::LinuxContainerResou
 /// With the value `true`, Skep's shim starts no pause container.
 const NO_PAUSE: &str = "skep.dev/no-pause";
 
-/// The pod's annotations, and whether a container would use more of a pause container than its network, IPC and hostname.
-fn annotations(pod: &Pod, namespaces: &cri::NamespaceOption) -> HashMap<String, String> {
+/// Whether containers use more of a pause container than its network, IPC and hostname: its processes or its users.
+pub fn needs_pause(spec: &PodSpec) -> bool {
+    namespaces(spec, None).pid() != cri::NamespaceMode::Container || super::user_namespace::is_required(spec)
+}
+
+fn annotations(pod: &Pod, spec: &PodSpec) -> HashMap<String, String> {
     let mut all = to_hash(pod.metadata.annotations.as_ref());
-    let is_needless =
-        namespaces.pid() == cri::NamespaceMode::Container && namespaces.userns_options.is_none();
-    all.insert(NO_PAUSE.to_owned(), is_needless.to_string());
+    all.insert(NO_PAUSE.to_owned(), (!needs_pause(spec)).to_string());
     all
 }
 
@@ -326,7 +328,7 @@ pub fn config(pod: &Pod, attempt: u32, node: &Node, users: Option<Mapping>) -> c
         dns_config: Some(cri::DnsConfig { servers: r.servers, searches: r.searches, options: r.options }),
         port_mappings,
         labels: all,
-        annotations: annotations(pod, &namespaces(spec, users)),
+        annotations: annotations(pod, spec),
         linux: Some(cri::LinuxPodSandboxConfig {
             cgroup_parent: cgroup(pod, node),
             security_context: Some(cri::LinuxSandboxSecurityContext {

@@ -41,6 +41,7 @@ views! {
     /// The configuration of the runtime.
     struct Configuration {
         sandbox_image: Option<String> = "sandboxImage",
+        default_handler: Option<String> = "containerd" / "defaultRuntimeName",
     }
 }
 
@@ -492,6 +493,11 @@ impl Runtime {
         let r = cri::StatusRequest { verbose: true };
         let s: cri::StatusResponse = call!(self.rt, status, "Status", SHORT, r)?;
         Ok(s.info.get("config").and_then(|text| serde_json::from_str(text).ok()))
+    }
+
+    /// The runtime handler of pods without a RuntimeClass, if the runtime reports it.
+    pub async fn default_handler(&self) -> Result<Option<String>> {
+        Ok(self.configuration().await?.and_then(|all| Configuration::from_tree(&all).default_handler))
     }
 
     /// Name of the sandbox (pause) image, if the runtime reports it.

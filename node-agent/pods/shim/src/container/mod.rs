@@ -1,7 +1,8 @@
 //! A container that the OCI runtime runs, with the processes that were added to it.
 
 mod cgroup;
-pub(crate) mod rootfs;
+mod like_runc;
+mod rootfs;
 
 use crate::error::{Context as _, Error, Result, warn};
 use crate::events::Events;
@@ -15,11 +16,13 @@ use containerd_shim_protos::api::{Mount, Status};
 use containerd_shim_protos::events::task::{TaskExit, TaskOOM};
 use containerd_shim_protos::protobuf::well_known_types::any::Any;
 use containerd_shim_protos::topics;
+use like_runc::Inherited;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
+use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 pub(crate) const SIGKILL: u32 = 9;
@@ -40,6 +43,7 @@ pub(crate) struct Container {
     pub(crate) first: Arc<Process>,
     execs: Mutex<BTreeMap<String, Exec>>,
     cgroup: Option<Cgroup>,
+    inherited: Inherited,
     is_paused: AtomicBool,
     was_killed: AtomicBool,
     /// Locked while the runtime changes the container.
@@ -59,11 +63,19 @@ impl Container {
     ) -> Result<Arc<Self>> {
         runtime.bundle.save_options(&runtime.options)?;
         let oom_kills = cgroup::oom_kills_of_machine();
-        let create = async {
-            rootfs::mount(mounts, runtime.bundle.rootfs()).await?;
-            Streams::connect(&paths, socket, true, async |ends| runtime.create(ends).await).await
+        let bundle = runtime.bundle.clone();
+        let prepare = move || {
+            mounts.iter().try_for_each(|mount| rootfs::mount(mount, &bundle.rootfs()))?;
+            like_runc::adjust(&bundle)
         };
-        let (child, streams) = match create.await {
+        let create = async {
+            let inherited = apart(prepare).await?;
+            Ok((
+                inherited,
+                Streams::connect(&paths, socket, true, async |ends| runtime.create(ends).await).await?,
+            ))
+        };
+        let (inherited, (child, streams)) = match create.await {
             Ok(created) => created,
             Err(error) => {
                 remove(&runtime).await.unwrap_or_else(warn);
@@ -72,9 +84,10 @@ impl Container {
         };
         let container = Arc::new(Container {
             runtime,
-            first: Arc::new(Process { paths, live: (child.clone(), streams).into(), ..Process::default() }),
+            first: Arc::new(Process::created(paths, child.clone(), streams)),
             execs: Mutex::default(),
             cgroup: Cgroup::of(child.pid),
+            inherited,
             is_paused: AtomicBool::new(false),
             was_killed: AtomicBool::new(false),
             changing: tokio::sync::Mutex::default(),
@@ -106,6 +119,7 @@ impl Container {
         let execs = Vec::from_iter(self.execs.lock().values().map(|exec| exec.process.clone()));
         let ends = execs.iter().filter(|exec| exec.status() == Status::RUNNING).map(|exec| exec.exit.wait());
         let _ = timeout(PATIENCE, futures::future::join_all(ends)).await;
+        self.first.await_delivery().await;
         report_exit(&self.events, &self.runtime.id, &self.runtime.id, self.first.settled().await, exit);
     }
 
@@ -137,7 +151,7 @@ impl Container {
         if id.is_empty() || execs.contains_key(id) {
             return Err(Error::Exists(format!("the process {id}")));
         }
-        let process = Arc::new(Process { paths, ..Process::default() });
+        let process = Arc::new(Process::new(paths));
         execs.insert(id.to_owned(), Exec { process, spec: Some(spec) });
         Ok(())
     }
@@ -151,9 +165,13 @@ impl Container {
         let start = async {
             let mut spec: serde_json::Map<_, _> = serde_json::from_slice(&spec).cannot("read the process")?;
             spec.insert("terminal".into(), process.paths.is_terminal.into());
-            let spec = serde_json::to_vec(&spec).cannot("write the process")?;
-            Streams::connect(&process.paths, socket, false, async |ends| self.runtime.exec(&spec, ends).await)
-                .await
+            let mut spec = spec.into();
+            self.inherited.apply(&mut spec);
+            let spec = spec.to_string();
+            Streams::connect(&process.paths, socket, false, async |ends| {
+                self.runtime.exec(spec.as_bytes(), self.inherited.oom_score, ends).await
+            })
+            .await
         };
         // containerd already waits for its end.
         let (child, streams) =
@@ -234,6 +252,14 @@ impl Container {
 }
 
 const NO_PROCESS: Error = Error::NotFound("process does not exist");
+
+/// Does work on a thread that ends with it. The work waits for disks, while the pod's other containers need the shim.
+async fn apart<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
+    let (done, outcome) = oneshot::channel();
+    let thread = std::thread::Builder::new().stack_size(256 << 10);
+    thread.spawn(move || _ = done.send(work())).cannot("start a thread")?;
+    outcome.await.cannot("prepare or remove a container")?
+}
 
 /// Removes a container from the runtime, and its root file system.
 pub(crate) async fn remove(runtime: &Runtime) -> Result {

@@ -1,12 +1,12 @@
 //! Mounts and unmounts the root file system of a container.
 
+use super::apart;
 use crate::error::{Context as _, Result};
 use containerd_shim_protos::api::Mount;
 use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, umount2};
 use nix::sched::{CloneFlags, unshare};
 use std::path::{Path, PathBuf};
-use tokio::sync::oneshot;
 
 /// The kernel silently cuts options off after one page.
 const OPTIONS_MAX: usize = 4095;
@@ -58,11 +58,8 @@ fn shorten_layers(option: &mut String) -> Option<PathBuf> {
     Some(common)
 }
 
-pub(crate) async fn mount(mounts: Vec<Mount>, root: PathBuf) -> Result {
-    apart(move || mounts.iter().try_for_each(|mount| mount_one(mount, &root))).await
-}
-
-fn mount_one(mount: &Mount, root: &Path) -> Result {
+/// May change the working directory of the calling thread.
+pub(super) fn mount(mount: &Mount, root: &Path) -> Result {
     let Arguments { flags, data, folder } = Arguments::of(&mount.options);
     let target = root.join(mount.target.trim_start_matches('/'));
     let call = || {
@@ -86,7 +83,7 @@ fn mount_one(mount: &Mount, root: &Path) -> Result {
 }
 
 /// Removes all mounts at `root`, with those below it. It is no error if there are none.
-pub(crate) async fn unmount(root: PathBuf) -> Result {
+pub(super) async fn unmount(root: PathBuf) -> Result {
     apart(move || {
         loop {
             // Unlike a lazy unmount, a plain one returns when the layers are free for their removal.
@@ -100,16 +97,6 @@ pub(crate) async fn unmount(root: PathBuf) -> Result {
         }
     })
     .await
-}
-
-/// Does work on a thread that ends with it. Mounts wait for the disk, while the pod's other containers need the shim.
-async fn apart(work: impl FnOnce() -> Result + Send + 'static) -> Result {
-    let (done, outcome) = oneshot::channel();
-    std::thread::Builder::new()
-        .stack_size(128 << 10)
-        .spawn(move || done.send(work()))
-        .cannot("start a thread")?;
-    outcome.await.cannot("change a mount")?
 }
 
 #[cfg(test)]

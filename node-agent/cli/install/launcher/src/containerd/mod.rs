@@ -55,8 +55,10 @@ fn configuration_for(paths: &Paths, program: &Path, version: Version) -> Result<
     let node_files = paths.node();
     let private = node_files.containerd_state.join("io.containerd.grpc.v1.cri/netns");
     let (crun, has_runc) = (programs::find(paths, "crun"), programs::find(paths, "runc").is_some());
-    // Checkpoints of containers need containerd's shim, and many builds of crun have none.
-    let is_for_checkpoints = programs::find(paths, "criu").is_some();
+    let selinux = confines_containers(paths);
+    // It has neither labels nor checkpoints. crun needs it to treat containers as runc does.
+    let has_own_shim =
+        programs::find(paths, shim::OWN).is_some() && !selinux && programs::find(paths, "criu").is_none();
     let own = Containerd {
         // Only the package has an image of its own; containerd pulls its default one.
         sandbox_image: node_files
@@ -68,12 +70,11 @@ fn configuration_for(paths: &Paths, program: &Path, version: Version) -> Result<
         restricted: is_restricted(&std::fs::read_to_string("/proc/self/status").unwrap_or_default()),
         // containerd allows no change while pods of an earlier version have theirs there, at most until the next boot.
         private_namespaces: entries::paths(&private).next().is_some(),
-        prefers_crun: !is_for_checkpoints
-            && crun.as_ref().is_some_and(|crun| is_usable_crun(paths, crun, version)),
+        prefers_crun: has_own_shim && crun.as_ref().is_some_and(|crun| is_usable_crun(paths, crun, version)),
         crun,
         has_runc,
-        has_own_shim: !is_for_checkpoints && programs::find(paths, shim::OWN).is_some(),
-        selinux: confines_containers(paths),
+        has_own_shim,
+        selinux,
         ..Containerd::of(&node_files)
     };
     let mut merged = additions::merged(paths, &own.config(version), version.format())?;
