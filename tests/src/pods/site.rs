@@ -262,7 +262,9 @@ impl Life<'_> {
         }
         for container in containers(pod).filter(|container| runs(container)) {
             let (_, log) = self.log(text(&container["name"]), "")?;
-            if !String::from_utf8_lossy(&log).lines().any(|line| line == STAYING) {
+            let has = |wanted| String::from_utf8_lossy(&log).lines().any(|line| line == wanted);
+            // A kubelet may serve the log of the second instance before its status counts the restart.
+            if !has(STAYING) || (has("started") && container["restartCount"] == 0) {
                 return Ok(false);
             }
         }
