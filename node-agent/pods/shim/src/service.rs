@@ -179,7 +179,8 @@ impl shim_async::Task for Service {
     async fn state(&self, _: &Call, StateRequest { id, exec_id, .. }: StateRequest) -> Answer<StateResponse> {
         let task = self.0.task(&id).await?;
         let process = task.process(&exec_id)?;
-        let status = match process.status() {
+        // A restarted containerd would kill a container that is only created, although it is about to run.
+        let status = match process.settled().await.status() {
             Status::RUNNING if task.container().is_ok_and(|container| container.is_paused()) => {
                 Status::PAUSED
             }

@@ -337,8 +337,11 @@ impl Runtime {
 
     /// Removes a sandbox and its containers.
     pub async fn remove_sandbox(&self, id: &str) -> Result<()> {
-        let r = cri::RemovePodSandboxRequest { pod_sandbox_id: id.into() };
-        ignore_missing(call!(self.rt, remove_pod_sandbox, "RemovePodSandbox", SANDBOX, r).map(|_| ()))
+        let remove = || async {
+            let r = cri::RemovePodSandboxRequest { pod_sandbox_id: id.into() };
+            call!(self.rt, remove_pod_sandbox, "RemovePodSandbox", SANDBOX, r).map(|_| ())
+        };
+        self.remove_with_task(id, remove).await
     }
 
     /// Stops and removes all that a pod has in the runtime. Its containers are killed after the grace period in seconds.
@@ -352,10 +355,12 @@ impl Runtime {
             join_all(containers.iter().map(|c| self.stop_container(&c.id, grace))).await;
             for sandbox in sandboxes {
                 self.stop_sandbox(&sandbox.id).await?;
-                self.remove_sandbox(&sandbox.id).await?;
             }
             for container in containers {
                 self.remove_container(&container.id).await?;
+            }
+            for sandbox in sandboxes {
+                self.remove_sandbox(&sandbox.id).await?;
             }
             Ok(())
         })
@@ -397,8 +402,11 @@ impl Runtime {
 
     /// Removes a container.
     pub async fn remove_container(&self, id: &str) -> Result<()> {
-        let r = cri::RemoveContainerRequest { container_id: id.into() };
-        ignore_missing(call!(self.rt, remove_container, "RemoveContainer", SHORT, r).map(|_| ()))
+        let remove = || async {
+            let r = cri::RemoveContainerRequest { container_id: id.into() };
+            call!(self.rt, remove_container, "RemoveContainer", SHORT, r).map(|_| ())
+        };
+        self.remove_with_task(id, remove).await
     }
 
     /// Runs a command in a container; returns its exit code and output. Without a timeout, it may take as long as the container runs.

@@ -49,6 +49,8 @@ pub enum Message {
     Deleted,
     /// The runtime's state of the pod has changed: a listing, and when it was requested.
     Listed(PodListing, Instant),
+    /// The runtime did not answer a while ago.
+    ReadAgain,
     /// The health of its devices may have changed.
     DevicesChanged,
     /// A clock has jumped, so that the tokens in its volumes may be invalid.
@@ -119,6 +121,8 @@ pub struct Worker {
     arrived_at: Option<Instant>,
     /// When the runtime last answered this worker.
     read_at: Instant,
+    /// Sends [`Message::ReadAgain`].
+    next_read: Option<JoinHandle<()>>,
     /// Whether the status stays in the agent: that of a static pod, or of one that the API server has not listed yet.
     keeps_status: bool,
     /// Last status change that was sent to the API. It is not repeated if the server has only dropped a part of it.
@@ -173,6 +177,7 @@ impl Worker {
             is_new: false,
             arrived_at: None,
             read_at: Instant::now(),
+            next_read: None,
             keeps_status: false,
             sent: None,
             refresh_at,
@@ -303,6 +308,10 @@ impl Worker {
             // It may lack a container that was created meanwhile, which would be created again.
             Message::Listed(_, requested) if requested < self.read_at => self.read_runtime().await,
             Message::Listed(l, _) => self.observe(&l, false).await,
+            Message::ReadAgain => {
+                self.next_read = None;
+                self.read_runtime().await;
+            }
             Message::Probed(container, kind, outcome) => {
                 let r = self.state.probes.entry(container).or_default();
                 match kind {

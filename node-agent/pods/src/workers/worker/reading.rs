@@ -1,11 +1,11 @@
 //! Reads the state of a worker's pod from the container runtime.
 
-use super::Worker;
+use super::{Message, Worker};
 use skep_base::Backoff;
 use skep_pods_lifecycle::pod::interrupted::is_interrupted;
-use skep_pods_lifecycle::pod::observed::{ObservedPod, State};
+use skep_pods_lifecycle::pod::observed::{Container, ObservedPod, State};
 use skep_pods_lifecycle::pod::sandbox::id;
-use skep_pods_runtime::cri::PodListing;
+use skep_pods_runtime::cri::{CriError, PodListing};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -38,7 +38,7 @@ impl Worker {
                 self.read_at = Instant::now();
                 self.observe(&l, all).await;
             }
-            Err(e) => tracing::warn!(%uid, error = %e, "container runtime is not responding"),
+            Err(e) => self.read_again(&e),
         }
     }
 
@@ -54,17 +54,35 @@ impl Worker {
                 self.has_observed = true;
                 self.observed = Arc::new(o);
             }
-            Err(e) => tracing::warn!(error = %e, "container runtime is not responding"),
+            Err(e) => self.read_again(&e),
         }
     }
 
-    /// Removes containers whose start was interrupted, so that the next one counts as no restart.
+    /// The node's listing reports each change only once, so a worker that has missed one must ask by itself.
+    fn read_again(&mut self, error: &CriError) {
+        const PAUSE: Duration = Duration::from_secs(2);
+        tracing::warn!(uid = %id(&self.pod).uid, %error, "container runtime is not responding");
+        if self.has_observed || self.is_new {
+            let tx = self.tx.clone();
+            self.next_read.get_or_insert_with(|| {
+                tokio::spawn(async move {
+                    tokio::time::sleep(PAUSE).await;
+                    let _ = tx.send(Message::ReadAgain);
+                })
+            });
+        }
+    }
+
+    /// Removes containers whose start was interrupted, so that the next one counts as no restart. One that has printed something has run,
+    /// and stays as the previous instance with its own log.
     async fn undo_interrupted_starts(&self, observed: &mut ObservedPod) {
         let all = observed.containers.iter().filter(|c| is_interrupted(c, &self.pod, observed, &self.state));
-        let ids: Vec<String> = all.map(|c| c.id.clone()).collect();
-        for id in ids {
+        let logs = self.cx.message_files(&self.pod).logs;
+        let log = |c: &Container| logs.join(&c.name).join(format!("{}.log", c.attempt));
+        let found = all.map(|c| (c.id.clone(), log(c).metadata().is_ok_and(|log| log.len() > 0)));
+        for (id, has_run) in found.collect::<Vec<_>>() {
             tracing::info!(container = %id, "repeating the interrupted start of a container");
-            if self.cx.rt.remove_container(&id).await.is_ok() {
+            if !has_run && self.cx.rt.remove_container(&id).await.is_ok() {
                 observed.containers.retain(|c| c.id != id);
             } else if let Some(c) = observed.containers.iter_mut().find(|c| c.id == id) {
                 // The plan starts another instance in place of one that was only created.

@@ -79,3 +79,19 @@ async fn containers_are_lost_only_when_the_runtime_says_so() {
     }
     panic!("the worker has not asked the runtime again");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_change_that_could_not_be_read_is_read_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let (tx, rx) = mpsc::unbounded_channel();
+    let mut worker = Worker::new(context(dir.path()), Arc::default(), tx, rx, Arc::default());
+    worker.has_observed = true;
+    worker.read_runtime().await;
+    worker.read_runtime().await;
+    for _ in 0..2 {
+        tokio::time::sleep(Duration::from_secs(60)).await;
+        let message = worker.rx.try_recv().unwrap();
+        assert!(matches!(message, Message::ReadAgain) && worker.rx.is_empty());
+        worker.handle_message(message).await;
+    }
+}
