@@ -1039,7 +1039,7 @@ step_container_of_host() { step_container "$1" --cgroupns host --volume /sys/fs/
 step_default_runtime() {
     runs_pod plain
     runs_in crun
-    pgrep -x skep-shim && ! pgrep -x skep-pause || fail "the pod has a pause container: $(ps -e --forest)"
+    if ! pgrep -x skep-shim || pgrep -x skep-pause; then fail "the pod has a pause container: $(ps -e --forest)"; fi
     await 120 "the pod's usage" kubectl top pod plain
     kubectl run greedy --image=localhost/imported:1 --restart=Never --override-type=strategic \
         --overrides='{"spec": {"containers": [{"name": "greedy", "resources": {"limits": {"memory": "16Mi"}}}]}}' -- fill /dev/shm/a --mib 48
