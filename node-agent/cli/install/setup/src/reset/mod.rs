@@ -41,6 +41,8 @@ const DIRECTORIES: &[&str] = &[
     "/opt/cni",
     "/run/containerd/s",
     "/run/containerd",
+    // Even `crun --version` creates it.
+    "/run/crun",
     "/var/lib/cni/results",
     "/var/lib/cni",
     "/var/lib/kubelet",
