@@ -4,9 +4,9 @@ use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::path::Path;
 
-/// The names below `skep.dev` that are no keys: controllers, types, API versions, resources, and a prefix.
+/// The names below `skep.dev` that are no keys: controllers, types, API versions, resources, a prefix, and an annotation of sandboxes.
 const OTHER_NAMES: &str = "skep.dev/address-pool skep.dev/agent skep.dev/gateway skep.dev/local skep.dev/metrics-token \
-    skep.dev/separate-gateway network.skep.dev/v1 network.skep.dev/wireguard";
+    skep.dev/no-pause skep.dev/separate-gateway network.skep.dev/v1 network.skep.dev/wireguard";
 
 /// Adds the names below `skep.dev` in the files of a folder that have an extension, without those of tests and of the table.
 fn names_in(path: &Path, extension: &str, names: &mut BTreeSet<String>) {
