@@ -52,8 +52,24 @@ pub(crate) fn adjust(bundle: &Bundle) -> Result<Inherited> {
     };
     spec.get_mut("process").into_iter().for_each(|process| inherited.apply(process));
     spec.get_mut("mounts").and_then(Value::as_array_mut).into_iter().flatten().for_each(keep_restrictions);
+    spec.pointer_mut("/linux/resources").into_iter().for_each(omit_unlimited_quota);
     fs::write(bundle.config(), spec.to_string()).cannot("write config.json")?;
     Ok(inherited)
+}
+
+/// The limits of an update, in a form that crun takes.
+pub(crate) fn limits(resources: &[u8]) -> Result<String> {
+    let mut resources: Value = serde_json::from_slice(resources).cannot("read the limits")?;
+    omit_unlimited_quota(&mut resources);
+    Ok(resources.to_string())
+}
+
+/// With cgroup v1, crun 1.8 fails on the quota -1 of a container with processors of its own. A new cgroup has no quota, and a container
+/// that has one never loses it.
+fn omit_unlimited_quota(resources: &mut Value) {
+    if let Some(cpu) = resources.get_mut("cpu").and_then(Value::as_object_mut) {
+        cpu.retain(|name, value| name != "quota" || *value != -1);
+    }
 }
 
 /// crun would lift the restrictions of a writable mount's source, such as `noexec` of `/dev/shm`.
@@ -103,6 +119,16 @@ mod tests {
         fs::write(bundle.config(), spec.to_string()).unwrap();
         adjust(&bundle).unwrap();
         serde_json::from_slice(&fs::read(bundle.config()).unwrap()).unwrap()
+    }
+
+    #[test]
+    fn only_an_unlimited_quota_is_omitted() {
+        for (quota, kept) in [(-1, json!({"shares": 2})), (500, json!({"quota": 500, "shares": 2}))] {
+            let given = json!({"cpu": {"quota": quota, "shares": 2}});
+            let updated: Value = limits(given.to_string().as_bytes()).unwrap().parse().unwrap();
+            let created = adjusted(json!({"linux": {"resources": given}}), |_| ());
+            assert_eq!([&updated["cpu"], &created["linux"]["resources"]["cpu"]], [&kept; 2]);
+        }
     }
 
     #[test]

@@ -224,7 +224,7 @@ impl Container {
     pub(crate) async fn update(&self, resources: &[u8]) -> Result {
         let _turn = self.changing.lock().await;
         self.first.living_pid()?;
-        self.runtime.update(resources).await
+        self.runtime.update(like_runc::limits(resources)?.as_bytes()).await
     }
 
     pub(crate) fn processes(&self) -> Vec<u32> {
