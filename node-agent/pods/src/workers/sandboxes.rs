@@ -33,16 +33,17 @@ async fn handler_with_pause(cx: &Context, wanted: String) -> Result<String, Stri
 pub(crate) async fn prepare(cx: &Context, pod: &Pod) -> Result<(String, Option<Mapping>), String> {
     let Some(spec) = &pod.spec else { return Ok((String::new(), None)) };
     check_hostname(pod, &cx.node)?;
-    let mut handler = handler(cx, spec).await?;
-    if needs_pause(spec) {
-        handler = handler_with_pause(cx, handler).await?;
-    }
+    let wanted = handler(cx, spec).await?;
+    let handler =
+        if needs_pause(spec) { handler_with_pause(cx, wanted.clone()).await? } else { wanted.clone() };
     if !user_namespace::is_required(spec) {
         return Ok((handler, None));
     }
     let features = cx.rt.features().await.map_err(|error| error.to_string())?;
-    if let Some(why) = user_namespace::refusal(spec, &handler, &features, cx.machine.kernel) {
-        return Err(why);
+    let refusal = |handler: &str| user_namespace::refusal(spec, handler, &features, cx.machine.kernel);
+    if let Some(why) = refusal(&handler) {
+        // The message names the handler that the pod has asked for.
+        return Err(refusal(&wanted).unwrap_or(why));
     }
     let users = cx.user_namespaces.get_or_choose(id(pod).uid)?;
     Ok((handler, Some(users)))
