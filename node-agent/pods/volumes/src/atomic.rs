@@ -52,7 +52,7 @@ fn create_directories(root: &Path, path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Creates a directory at which a container mounts something. The runtime cannot, since the volume is read-only. Before the first [`write`],
+/// Creates a directory at which a container mounts something. The runtime cannot, since the volume is read-only. Before the first [`write()`],
 /// this takes the place of files with the same first name, so that the mount outlasts their updates.
 pub fn create_mount_point(dir: &Path, path: &Path) -> io::Result<()> {
     if valid_path(&path.to_string_lossy()) { create_directories(dir, path) } else { Ok(()) }
