@@ -93,7 +93,7 @@ pub(super) fn merged(paths: &Paths, own: &str, format: u32) -> Result<Merged> {
             )
         }));
     }
-    // Users have put settings for all pods there. Skep's shim cannot mount the roots of all snapshotters.
+    // Users' settings for the handler runc must keep applying to all pods, and Skep's shim supports only two snapshotters.
     if handler(&mut all, plugin, "runc").cloned() != runc || has_other_snapshotter(&mut all) {
         forget_default(&mut all, plugin, FASTEST);
     }

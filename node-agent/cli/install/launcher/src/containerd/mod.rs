@@ -56,7 +56,7 @@ fn configuration_for(paths: &Paths, program: &Path, version: Version) -> Result<
     let private = node_files.containerd_state.join("io.containerd.grpc.v1.cri/netns");
     let (crun, has_runc) = (programs::find(paths, "crun"), programs::find(paths, "runc").is_some());
     let selinux = confines_containers(paths);
-    // It has neither labels nor checkpoints. crun needs it to treat containers as runc does.
+    // Skep's shim supports neither SELinux labels nor checkpoints. Without it, crun differs too much from runc.
     let has_own_shim =
         programs::find(paths, shim::OWN).is_some() && !selinux && programs::find(paths, "criu").is_none();
     let own = Containerd {
