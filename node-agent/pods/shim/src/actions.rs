@@ -13,6 +13,7 @@ use crate::{container, service, sys};
 use containerd_shim_protos::api::DeleteResponse;
 use containerd_shim_protos::protobuf::Message as _;
 use nix::unistd::{self, ForkResult};
+use skep_shim_names::ORIGINAL;
 use std::fs::{self, DirBuilder, File};
 use std::io::{ErrorKind, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
@@ -22,8 +23,6 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 
-/// The link to containerd's own shim. It is beside the link by which containerd runs this program in place of that.
-const ORIGINAL: &str = "original";
 /// Where all shims have their sockets.
 const SOCKETS: &str = "/run/containerd/s";
 

@@ -2,11 +2,10 @@
 
 use serde::Deserialize;
 use serde::de::IgnoredAny;
+use skep_shim_names::NO_PAUSE;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-/// The agent sets it for pods whose containers each have their own processes. The specification of a sandbox does not show that.
-const NO_PAUSE: &str = "skep.dev/no-pause";
 const KIND: &str = "io.kubernetes.cri.container-type";
 const SANDBOX_ID: &str = "io.kubernetes.cri.sandbox-id";
 

@@ -4,6 +4,7 @@ use crate::workers::context::Context;
 use k8s_openapi::api::core::v1::{Pod, PodSpec};
 use skep_pods_lifecycle::pod::sandbox::{check_hostname, id, needs_pause};
 use skep_pods_lifecycle::pod::user_namespace::{self, Mapping};
+use skep_shim_names::{FASTEST, WITH_PAUSE};
 
 /// The runtime handler of the pod's RuntimeClass; empty for the runtime's default.
 async fn handler(cx: &Context, spec: &PodSpec) -> Result<String, String> {
@@ -19,14 +20,13 @@ async fn handler(cx: &Context, spec: &PodSpec) -> Result<String, String> {
     })
 }
 
-/// The handler with Skep's shim, which makes crun treat containers as runc does.
-const WITH_OWN_SHIM: &str = "skep";
-
-/// The handler for a pod that this shim would not run.
-async fn handler_with_pause(cx: &Context, wanted: String) -> Result<String, String> {
-    let default = cx.rt.default_handler().await.map_err(|error| error.to_string())?;
-    let name = if wanted.is_empty() { default.as_deref().unwrap_or_default() } else { &wanted };
-    Ok(if name == WITH_OWN_SHIM { "runc".to_owned() } else { wanted })
+/// The handler for a pod that Skep's shim would not run. Only that shim makes crun treat containers as runc does.
+async fn handler_with_pause(cx: &Context, wanted: &str) -> Result<String, String> {
+    let is_fastest = match wanted {
+        "" => cx.rt.default_handler().await.map_err(|error| error.to_string())?.as_deref() == Some(FASTEST),
+        name => name == FASTEST,
+    };
+    Ok(if is_fastest { WITH_PAUSE } else { wanted }.to_owned())
 }
 
 /// Runtime handler and users of a new sandbox. Fails if the pod would run without the isolation or the hostname that it asks for.
@@ -34,8 +34,7 @@ pub(crate) async fn prepare(cx: &Context, pod: &Pod) -> Result<(String, Option<M
     let Some(spec) = &pod.spec else { return Ok((String::new(), None)) };
     check_hostname(pod, &cx.node)?;
     let wanted = handler(cx, spec).await?;
-    let handler =
-        if needs_pause(spec) { handler_with_pause(cx, wanted.clone()).await? } else { wanted.clone() };
+    let handler = if needs_pause(spec) { handler_with_pause(cx, &wanted).await? } else { wanted.clone() };
     if !user_namespace::is_required(spec) {
         return Ok((handler, None));
     }

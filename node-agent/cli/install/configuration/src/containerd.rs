@@ -1,14 +1,11 @@
 //! containerd's configuration, in the form that its version reads without a warning.
 
 use crate::paths::NodeFiles;
+use skep_shim_names::{FASTEST, NO_PAUSE, WITH_PAUSE};
 use std::path::{Path, PathBuf};
 
 /// The first line of the configuration.
 pub const HEADER: &str = "# Written by skep at each start of containerd: changes are lost.\n";
-/// The runtime handler with the fastest programs that work on a machine. It is the default, if it exists.
-pub const FASTEST: &str = "skep";
-/// The annotation by which the agent says that a pod needs no pause container. Skep's shim runs only pods for which it gets that.
-const NO_PAUSE: &str = "skep.dev/no-pause";
 /// Where Debian and the RPM distributions install CNI plugins, as a part of a list in TOML.
 const PLUGINS_OF_DISTRIBUTIONS: &str = r#""/usr/lib/cni", "/usr/libexec/cni""#;
 
@@ -145,7 +142,7 @@ disabled_plugins = ["io.containerd.internal.v1.opt", "io.containerd.tracing.proc
     fn handlers(&self, plugin: &str) -> String {
         let runc = ("runc", self.crun.as_deref().filter(|_| !self.has_runc));
         let crun = self.crun.as_deref().map(|program| ("crun", Some(program)));
-        let mut all = self.handler(plugin, "runc", runc, false);
+        let mut all = self.handler(plugin, WITH_PAUSE, runc, false);
         all.extend(crun.map(|crun| self.handler(plugin, "crun", crun, false)));
         let preferred = crun.filter(|_| self.prefers_crun);
         if preferred.is_some() || self.has_own_shim {

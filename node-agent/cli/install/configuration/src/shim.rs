@@ -5,14 +5,13 @@
 
 use crate::files;
 use anyhow::Result;
+use skep_shim_names::ORIGINAL;
 use std::path::Path;
 
 /// The program of Skep's shim.
 pub const OWN: &str = "containerd-shim-skep";
 /// The program of containerd's shim.
 pub const OF_CONTAINERD: &str = "containerd-shim-runc-v2";
-/// The link to that program, which Skep's shim looks for beside the link by which it was run.
-pub const ORIGINAL: &str = "original";
 
 /// Makes new pods use these shims.
 ///

@@ -13,6 +13,7 @@ use k8s_cri::v1 as cri;
 use k8s_openapi::api::core::v1::{Pod, PodSecurityContext, PodSpec, SELinuxOptions, SeccompProfile};
 use parking_lot::RwLock;
 use skep_object::scheduling::Quantities;
+use skep_shim_names::NO_PAUSE;
 use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
@@ -261,9 +262,6 @@ pub fn linux_resources(k: &CgroupSettings, oom: i64) -> cri::LinuxContainerResou
         ..cri::LinuxContainerResources::default()
     }
 }
-
-/// With the value `true`, Skep's shim starts no pause container.
-const NO_PAUSE: &str = "skep.dev/no-pause";
 
 /// Whether containers use more of a pause container than its network, IPC and hostname: its processes or its users.
 pub fn needs_pause(spec: &PodSpec) -> bool {

@@ -1,9 +1,10 @@
 //! Merges the user's settings of containerd into Skep's, key by key. containerd's own `imports` replace the whole table of a plugin.
 
 use anyhow::{Context, Result, anyhow};
-use skep_configuration::containerd::{FASTEST, HEADER};
+use skep_configuration::containerd::HEADER;
 use skep_configuration::{Paths, text};
 use skep_local_node::entries;
+use skep_shim_names::FASTEST;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use toml::{Table, Value};
