@@ -16,6 +16,9 @@ const RESTRICTIONS: [(FsFlags, &str); 4] = [
     (FsFlags::ST_NODEV, "nodev"),
     (FsFlags::ST_NOEXEC, "noexec"),
 ];
+/// runc takes all versions of the specification, and crun before 1.14.3 only those that begin as this one. A pod keeps its crun when
+/// containerd is upgraded to a release that writes a later version.
+const SPECIFICATION: &str = "1.0.2";
 /// So much of an image's list of users is read.
 const USERS_MAX: u64 = 4 << 20;
 
@@ -50,6 +53,7 @@ pub(crate) fn adjust(bundle: &Bundle) -> Result<Inherited> {
         is_homeless: !users.lines().any(|user| user.split(':').nth(2) == Some(&uid)),
         oom_score: spec["process"]["oomScoreAdj"].as_i64(),
     };
+    spec.get_mut("ociVersion").into_iter().for_each(|version| *version = SPECIFICATION.into());
     spec.get_mut("process").into_iter().for_each(|process| inherited.apply(process));
     spec.get_mut("mounts").and_then(Value::as_array_mut).into_iter().flatten().for_each(keep_restrictions);
     spec.pointer_mut("/linux/resources").into_iter().for_each(omit_unlimited_quota);
