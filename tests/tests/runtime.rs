@@ -103,6 +103,10 @@ fn behaves_as_under_runc(cluster: &TestCluster) -> Result<()> {
         assert!(printed.contains(expected), "{expected:?} is not in {printed}");
     }
     cluster.kubectl(&["exec", "stranger", "--", "/skep-demo", "exit"])?;
+    pod["metadata"]["name"] = json!("terminal");
+    pod["spec"]["containers"][0]["tty"] = json!(true);
+    cluster.create(PODS, &pod)?;
+    cluster.wait_pod_ready("terminal")?;
     assert_ne!(fs::metadata("/dev/null")?.uid(), 4242, "the pod owns the null device of the machine");
     Ok(())
 }

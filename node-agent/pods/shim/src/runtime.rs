@@ -6,8 +6,12 @@ use crate::reaper::{self, Child, Expectation};
 use crate::stdio::Ends;
 use crate::sys;
 use containerd_shim_protos::shim::oci::Options;
+use nix::errno::Errno;
+use nix::sys::stat::{Mode, SFlag, fchmod, makedev, mknod};
 use serde::Deserialize;
-use std::fs;
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -122,10 +126,16 @@ impl Runtime {
     async fn launch(&self, mut call: Call, ends: Ends) -> Result<Child> {
         let (pid_file, expectation) = (self.scratch(), Expectation::new());
         call.command.arg("--pid-file").arg(&pid_file.0);
-        match ends {
-            Ends::Pipes([input, output, errors]) => call.command.stdin(input).stdout(output).stderr(errors),
-            Ends::Terminal(socket) => call.command.arg("--console-socket").arg(socket),
+        let pipes = match ends {
+            Ends::Pipes(pipes) => pipes,
+            Ends::Terminal(socket) => {
+                call.command.arg("--console-socket").arg(socket);
+                [None, None, None]
+            }
         };
+        let [input, output, errors] =
+            pipes.map(|pipe| pipe.map_or_else(own_null, Ok).cannot("create a null device in /dev"));
+        call.command.stdin(input?).stdout(output?).stderr(errors?);
         self.run(call, &[]).await?;
         let pid = fs::read_to_string(&pid_file.0).cannot("read the id of the new process")?;
         Ok(expectation.fulfil(pid.trim().parse().cannot("read the id of the new process")?))
@@ -148,6 +158,23 @@ impl Runtime {
             }
         }
     }
+}
+
+/// A null device that nothing else uses, because crun gives the streams of a process to its user.
+fn own_null() -> io::Result<OwnedFd> {
+    let open = |path: &str| File::options().read(true).write(true).open(path).map(OwnedFd::from);
+    let path = format!("/dev/.null-{}", std::process::id());
+    let _ = fs::remove_file(&path);
+    match mknod(&*path, SFlag::S_IFCHR, Mode::empty(), makedev(1, 3)) {
+        // Then the owner of the machine's device cannot be changed either.
+        Err(Errno::EPERM | Errno::EACCES | Errno::EROFS) => return open("/dev/null"),
+        made => made?,
+    }
+    let null = open(&path);
+    fs::remove_file(path)?;
+    let null = null?;
+    fchmod(&null, Mode::from_bits_truncate(0o666))?;
+    Ok(null)
 }
 
 fn or<'a>(option: &'a str, default: &'a str) -> &'a str {

@@ -6,13 +6,11 @@ use crate::error::{Context as _, Error, Result};
 use crate::reaper::{Child, Exit};
 use crate::sys;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
-use nix::sys::stat::{Mode, SFlag, fchmod, makedev, mknod};
 use parking_lot::Mutex;
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, ErrorKind};
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::PathBuf;
-use std::process::Stdio;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -41,7 +39,8 @@ pub(crate) struct Paths {
 
 /// What the OCI runtime gets for a new process.
 pub(crate) enum Ends {
-    Pipes([Stdio; 3]),
+    /// An unused stream has no pipe.
+    Pipes([Option<OwnedFd>; 3]),
     /// The socket to which it sends the other side of the process's terminal.
     Terminal(PathBuf),
 }
@@ -98,20 +97,19 @@ impl Streams {
         input: Option<Receiver>,
         output: Option<Output>,
         errors: Option<Output>,
-    ) -> io::Result<[Stdio; 3]> {
-        let null = own_null().or_else(|_| File::options().read(true).write(true).open("/dev/null"))?;
-        let mut ends = [null.try_clone()?, null.try_clone()?, null].map(Stdio::from);
+    ) -> io::Result<[Option<OwnedFd>; 3]> {
+        let mut ends = [None, None, None];
         if let Some(input) = input {
             let (theirs, ours) = io::pipe()?;
             let mut ours = Sender::from_owned_fd(ours.into())?;
             self.inputs.spawn(async move { _ = copy(&input, &mut ours).await });
-            ends[0] = theirs.into();
+            ends[0] = Some(theirs.into());
         }
         for (end, output) in ends[1..].iter_mut().zip([output, errors]) {
             let Some(output) = output else { continue };
             let (ours, theirs) = io::pipe()?;
             self.spawn_output(output.fill(Receiver::from_owned_fd(ours.into())?));
-            *end = theirs.into();
+            *end = Some(theirs.into());
         }
         Ok(ends)
     }
@@ -267,18 +265,6 @@ async fn show(terminal: &Receiver, to: &mut Sender, exit: &SetOnce<Exit>) -> io:
     Ok(())
 }
 
-/// A null device that nothing else uses, because crun gives the streams of a process to its user. Where devices cannot be made, the
-/// owner of the machine's cannot be changed either.
-fn own_null() -> io::Result<File> {
-    let path = format!("/dev/.null-{}", std::process::id());
-    let _ = fs::remove_file(&path);
-    mknod(&*path, SFlag::S_IFCHR, Mode::empty(), makedev(1, 3))?;
-    let null = File::options().read(true).write(true).open(&path);
-    fs::remove_file(path)?;
-    fchmod(null.as_ref().map_err(io::Error::kind)?, Mode::from_bits_truncate(0o666))?;
-    null
-}
-
 /// The socket through which the runtime sends one terminal.
 struct Console {
     path: PathBuf,
@@ -309,6 +295,7 @@ impl Drop for Console {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use nix::sys::stat::Mode;
     use std::process::Command;
 
     #[tokio::test]
@@ -319,7 +306,7 @@ mod tests {
         let containerd = OpenOptions::new().open_receiver(&pipe).unwrap();
         let paths = Paths { output: pipe.display().to_string(), ..Paths::default() };
         let launch = async |ends| {
-            let Ends::Pipes([_, output, _]) = ends else { panic!("no terminal was asked for") };
+            let Ends::Pipes([_, Some(output), _]) = ends else { panic!("the output has no pipe") };
             drop(containerd);
             Command::new("echo").arg("last words").stdout(output).status().cannot("run echo")?;
             Ok(Child { pid: 0, exit: Arc::default() })
