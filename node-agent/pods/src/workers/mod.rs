@@ -271,6 +271,7 @@ impl Pods {
         tokio::spawn(self.clone().follow_weights(written));
         tokio::spawn(self.clone().follow_events());
         tokio::spawn(self.clone().follow_devices());
+        tokio::spawn(self.cx.rt.clone().remove_lost_namespaces());
         let mut remove_orphaned_files = tokio::time::interval(Duration::from_secs(30));
         remove_orphaned_files.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         // Not at once: the workers have to find the running containers first.

@@ -2,6 +2,7 @@
 
 pub mod containerd_task;
 mod create;
+mod lost_namespaces;
 mod operations;
 mod stats;
 mod stop_signal;
@@ -42,6 +43,8 @@ views! {
     struct Configuration {
         sandbox_image: Option<String> = "sandboxImage",
         default_handler: Option<String> = "containerd" / "defaultRuntimeName",
+        state: Option<String> = "stateDir",
+        has_private_namespaces: bool = "netnsMountsUnderStateDir",
     }
 }
 
@@ -82,6 +85,7 @@ pub struct Runtime {
     im: ImageServiceClient<Channel>,
     /// For messages that are written by hand, such as those of containerd's own services on the same socket.
     containerd: Client,
+    socket: Arc<Path>,
     /// Which runtime it is, once it has answered.
     kind: Arc<OnceLock<RuntimeKind>>,
     /// Id of the runtime's process; 0 before the first connection.
@@ -127,10 +131,11 @@ impl Runtime {
             code: Code::InvalidArgument,
         };
         let process = Arc::default();
-        let channel = skep_pods_plugins::grpc::channel(path, Arc::clone(&process)).map_err(bad)?;
+        let channel = skep_pods_plugins::grpc::channel(path.clone(), Arc::clone(&process)).map_err(bad)?;
         Ok(Self {
             rt: RuntimeServiceClient::new(channel.clone()).max_decoding_message_size(RESPONSE_MAX),
             containerd: channel.clone().into(),
+            socket: path.into(),
             kind: Arc::default(),
             process,
             signalled: Arc::default(),
