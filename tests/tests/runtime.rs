@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -19,6 +20,8 @@ const PODS: &str = "/api/v1/namespaces/default/pods";
 const JOBS: &str = "/apis/batch/v1/namespaces/default/jobs";
 /// Number of Jobs that are unfinished at a time.
 const AT_ONCE: usize = 12;
+/// containerd reads 32 KiB of a stream at a time, and splits lines in a buffer of 4 KiB.
+const BUFFERS_OF_CONTAINERD: usize = 36 << 10;
 
 /// The names of the first node's shims, by process.
 fn shims(cluster: &TestCluster) -> Result<BTreeMap<i32, String>> {
@@ -56,7 +59,9 @@ fn traces(cluster: &TestCluster) -> Result<BTreeSet<String>> {
     let addresses = fs::read_dir(files.agent_data.join("network"))?.flatten().map(|entry| entry.path());
     all.extend(addresses.filter(|file| file.is_file()).map(|file| file.display().to_string()));
     let interfaces = fs::read_to_string(format!("/proc/{}/net/dev", cluster.process("skep-agent")?.pid))?;
-    all.extend(interfaces.lines().filter_map(|line| Some(line.split_once(':')?.0.trim().to_owned())));
+    let interfaces = interfaces.lines().filter_map(|line| Some(line.split_once(':')?.0.trim().to_owned()));
+    // The node's own interfaces may appear after it is ready.
+    all.extend(interfaces.filter(|name| !name.starts_with("skep-")));
     Ok(all)
 }
 
@@ -180,19 +185,29 @@ fn job(number: usize) -> Value {
     json!({"metadata": {"name": format!("job-{number}")}, "spec": {"backoffLimit": 0, "template": template}})
 }
 
-/// Runs Jobs, and calls `kill` at random times while their pods start. Returns the Jobs whose exit code or log is wrong.
+/// The Jobs whose containers have a log file.
+fn logging(cluster: &TestCluster) -> Result<BTreeSet<usize>> {
+    let logs = daemons::paths(&cluster.config, cluster.node(1)?).agent_data.join("logs");
+    let pods = kernel::subdirectories(&logs).into_iter().filter(|pod| pod.join("demo/0.log").exists());
+    let number = |pod: PathBuf| pod.file_name()?.to_str()?.split('-').nth(1)?.parse().ok();
+    Ok(pods.filter_map(number).collect())
+}
+
+/// Runs Jobs, and calls `kill` at random times while their pods start. Returns the Jobs whose exit code or log is wrong. `kill` returns
+/// the Jobs whose output a killed containerd may have read and not written.
 fn run_jobs(
     cluster: &TestCluster,
     count: usize,
     kills: usize,
-    kill: impl Fn() -> Result<()>,
+    kill: impl Fn() -> Result<BTreeSet<usize>>,
 ) -> Result<Vec<String>> {
     let mut random = Random::new(skep_testing::run::seed().unwrap_or(1));
-    let (mut unfinished, mut wrong, mut killed) = (BTreeSet::new(), Vec::new(), 0);
-    let mut collect = |unfinished: &mut BTreeSet<usize>| {
+    let (mut unfinished, mut wrong, mut killed) = (BTreeMap::new(), Vec::new(), 0);
+    // For each Job, the number of bytes that its log may lack.
+    let mut collect = |unfinished: &mut BTreeMap<usize, usize>| {
         for pod in cluster.api.list(PODS).unwrap_or_default() {
             let number = pod["metadata"]["labels"]["number"].as_str().and_then(|number| number.parse().ok());
-            let Some((number, end)) = number.filter(|number| unfinished.contains(number)).zip(end(&pod))
+            let Some((number, end)) = number.filter(|number| unfinished.contains_key(number)).zip(end(&pod))
             else {
                 continue;
             };
@@ -202,7 +217,11 @@ fn run_jobs(
             if log.is_none() && is_right {
                 continue;
             }
-            if !is_right || log != Some(format!("line of {number}\n").repeat(lines(number))) {
+            let whole = format!("line of {number}\n").repeat(lines(number));
+            let is_complete = |log: &String| {
+                *log == whole || (1..=unfinished[&number]).contains(&whole.len().saturating_sub(log.len()))
+            };
+            if !is_right || !log.as_ref().is_some_and(is_complete) {
                 wrong.push(format!(
                     "job-{number}: {:?} lines, {}",
                     log.map(|log| log.lines().count()),
@@ -219,10 +238,12 @@ fn run_jobs(
         cluster
             .wait("the end of a Job", || unfinished.len() < AT_ONCE || collect(&mut unfinished) < AT_ONCE)?;
         cluster.create(JOBS, &job(number))?;
-        unfinished.insert(number);
+        unfinished.insert(number, 0);
         if (number + 1) * (kills + 1) > (killed + 1) * count && killed < kills {
             std::thread::sleep(Duration::from_millis(random.below(300u64)));
-            kill()?;
+            for number in kill()? {
+                unfinished.entry(number).and_modify(|lost| *lost += BUFFERS_OF_CONTAINERD);
+            }
             killed += 1;
         }
     }
@@ -232,6 +253,28 @@ fn run_jobs(
     Ok(wrong)
 }
 
+/// A container prints and exits between a kill of containerd and its next start.
+fn ends_while_containerd_is_down(cluster: &TestCluster) -> Result<()> {
+    let (folder, line) = (cluster.config.dir.join("signals"), "last words\n");
+    fs::create_dir(&folder)?;
+    let steps = [Step::Await("/signals/go".into()), Step::Out(1000, line.into()), Step::Exit(7)];
+    let mut pod = reporting("unheard", &steps);
+    pod["spec"]["volumes"] = json!([{"name": "signals", "hostPath": {"path": folder}}]);
+    pod["spec"]["containers"][0]["volumeMounts"] = json!([{"name": "signals", "mountPath": "/signals"}]);
+    cluster.create(PODS, &pod)?;
+    cluster.wait_pod_ready("unheard")?;
+    cluster.kill("containerd")?;
+    fs::write(folder.join("go"), "")?;
+    cluster
+        .wait("the container's exit", || children(cluster, "skep-shim").is_ok_and(|all| all.is_empty()))?;
+    cluster.start_containerd()?;
+    let pod = || cluster.read(&format!("{PODS}/unheard"));
+    cluster.wait("the end of the pod", || end(&pod()).is_some())?;
+    assert_eq!(end(&pod()).map(|end| &end["exitCode"]), Some(&json!(7)));
+    assert_eq!(log(cluster, "unheard"), Some(line.repeat(1000)));
+    cluster.api.delete(&format!("{PODS}/unheard"))?.success().map(drop)
+}
+
 mod slow {
     use super::*;
 
@@ -239,7 +282,7 @@ mod slow {
     fn jobs_keep_their_exit_codes_and_logs_while_the_agent_is_killed() -> Result<()> {
         let cluster = TestCluster::start_nodes(1)?;
         let before = traces(&cluster)?;
-        let kill = || cluster.kill("skep-agent").and_then(|()| cluster.start_agent());
+        let kill = || cluster.kill("skep-agent").and_then(|()| cluster.start_agent()).map(|()| [].into());
         assert_eq!(run_jobs(&cluster, sample((30, 1000)), sample((2, 20)), kill)?, [""; 0]);
         await_no_traces(&cluster, &before)
     }
@@ -248,7 +291,12 @@ mod slow {
     fn jobs_keep_their_exit_codes_and_logs_while_containerd_is_killed() -> Result<()> {
         let cluster = TestCluster::start_nodes(1)?;
         let before = traces(&cluster)?;
-        let kill = || cluster.kill("containerd").and_then(|()| cluster.start_containerd());
+        ends_while_containerd_is_down(&cluster)?;
+        let kill = || {
+            cluster.kill("containerd")?;
+            let logging = logging(&cluster)?;
+            cluster.start_containerd().map(|()| logging)
+        };
         assert_eq!(run_jobs(&cluster, sample((30, 300)), sample((2, 20)), kill)?, [""; 0]);
         await_no_traces(&cluster, &before)
     }
@@ -267,7 +315,7 @@ mod slow {
                 })
             })?;
             found.into_keys().filter_map(Process::now).for_each(|shim| shim.signal(Signal::SIGKILL));
-            Ok(())
+            Ok([].into())
         };
         // Jobs whose containers were killed fail.
         run_jobs(&cluster, sample((30, 300)), sample((2, 20)), kill)?;

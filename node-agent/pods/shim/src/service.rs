@@ -17,9 +17,13 @@ use std::os::unix::net::UnixListener;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+use tokio::time::{Instant, sleep, sleep_until};
 
 /// All versions of containerd know this version of the service. The library's version 3 has the same messages.
 const NAME: &str = "containerd.task.v2.Task";
+/// A restarted containerd 1 asks for the end of a container before it has recorded that container. It would drop an early answer, and
+/// report the container as running forever.
+const RECOVERY: Duration = Duration::from_secs(5);
 
 /// Serves until the shim should end.
 pub(crate) async fn serve(listener: UnixListener, pod: Arc<Pod>) -> Result {
@@ -32,7 +36,7 @@ pub(crate) async fn serve(listener: UnixListener, pod: Arc<Pod>) -> Result {
     server.start().await.cannot("serve")?;
     pod.await_end().await;
     // Lets the last answers and events leave.
-    tokio::time::sleep(Duration::from_millis(20)).await;
+    sleep(Duration::from_millis(20)).await;
     Ok(())
 }
 
@@ -203,7 +207,16 @@ impl shim_async::Task for Service {
     }
 
     async fn wait(&self, _: &Call, request: WaitRequest) -> Answer<WaitResponse> {
-        let Exit { status, time } = self.process(&request.id, &request.exec_id).await?.wait().await;
+        let task = self.0.task(&request.id).await?;
+        let process = task.process(&request.exec_id)?;
+        // containerd asks before it starts a container, and again after a restart.
+        let is_recovering =
+            request.exec_id.is_empty() && task.container().is_ok() && process.status() != Status::CREATED;
+        let recovered = Instant::now() + RECOVERY;
+        let Exit { status, time } = process.wait().await;
+        if is_recovering {
+            sleep_until(recovered).await;
+        }
         Ok(WaitResponse { exit_status: status, exited_at: Some(time).into(), ..Default::default() })
     }
 
