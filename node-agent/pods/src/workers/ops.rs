@@ -143,7 +143,7 @@ pub async fn make_sandbox(
             let config = sandbox::config(&pod, attempt, &cx.node, users);
             match cx.images.provide_sandbox_image(&config).await {
                 Ok(()) => {
-                    let _call = delay_exit().await;
+                    let _call = (cx.rt.turn().await, delay_exit().await);
                     cx.rt.run_sandbox(config, &handler).await.map_err(|e| e.message)
                 }
                 Err(why) => Err(why),
@@ -296,7 +296,7 @@ pub async fn start(cx: Context, s: Start) -> OpResult {
     }
     let log_dir = std::path::Path::new(&sandbox_config.log_directory).join(&c.name);
     let _ = std::fs::create_dir_all(log_dir);
-    let calls = delay_exit().await;
+    let calls = (cx.rt.turn().await, delay_exit().await);
     if !s.guard.start_creating() {
         return OpResult::Succeeded;
     }

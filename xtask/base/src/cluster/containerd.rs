@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
-use skep_configuration::containerd::{Containerd, Version};
+use skep_configuration::containerd::{Containerd, SMALL_HEAP, Version};
 use skep_configuration::{crun, shim};
 
 use super::config::{Config, Node};
@@ -129,6 +129,7 @@ pub fn prepare(config: &Config, node: &Node, runtime: Runtime<'_>) -> Result<Com
         .chain(std::env::split_paths(&path))
         .chain(["/usr/sbin", "/sbin"].map(PathBuf::from));
     start.env("PATH", std::env::join_paths(dirs)?);
+    start.envs(matches!(runtime, Runtime::Skep(_)).then_some(SMALL_HEAP));
     Ok(start)
 }
 

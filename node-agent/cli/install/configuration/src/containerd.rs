@@ -6,6 +6,9 @@ use std::path::{Path, PathBuf};
 
 /// The first line of the configuration.
 pub const HEADER: &str = "# Written by skep at each start of containerd: changes are lost.\n";
+/// Lets containerd's heap grow by half instead of doubling before it collects garbage. With 110 pods, that saves 20 MiB, and their starts
+/// cost containerd a tenth more CPU time.
+pub const SMALL_HEAP: (&str, &str) = ("GOGC", "50");
 /// Where Debian and the RPM distributions install CNI plugins, as a part of a list in TOML.
 const PLUGINS_OF_DISTRIBUTIONS: &str = r#""/usr/lib/cni", "/usr/libexec/cni""#;
 

@@ -6,6 +6,7 @@ mod lost_namespaces;
 mod operations;
 mod stats;
 mod stop_signal;
+pub mod turns;
 
 use futures::future::{BoxFuture, join_all};
 use k8s_cri::v1 as cri;
@@ -32,6 +33,7 @@ use tokio::fs::File;
 use tokio::io::{AsyncReadExt, AsyncSeekExt};
 use tonic::Code;
 use tonic::transport::Channel;
+use turns::{Turn, Turns};
 
 views! {
     /// The verbose status of a container.
@@ -95,6 +97,7 @@ pub struct Runtime {
     /// Uids of pods whose statistics did not come in time.
     silent: Arc<Mutex<HashSet<String>>>,
     operations: Arc<Operations>,
+    turns: Turns,
 }
 
 /// Sandboxes and containers of one pod.
@@ -141,6 +144,7 @@ impl Runtime {
             signalled: Arc::default(),
             silent: Arc::default(),
             operations: Arc::default(),
+            turns: Turns::default(),
             im: ImageServiceClient::new(channel).max_decoding_message_size(RESPONSE_MAX),
         })
     }
@@ -322,6 +326,11 @@ impl Runtime {
         let variable =
             |text: &Text| text.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned()));
         ContainerDetails::from_tree(&info).environment?.iter().map(variable).collect()
+    }
+
+    /// Waits until a further sandbox or container may start.
+    pub async fn turn(&self) -> Turn {
+        self.turns.take().await
     }
 
     /// Creates and starts a sandbox; returns its id.

@@ -5,6 +5,7 @@ use super::release::{self, Release};
 use super::{damage, logins, registries_yaml, takeover};
 use super::{dump, findings_with};
 use anyhow::{Context, Result};
+use skep_configuration::containerd::SMALL_HEAP;
 use skep_configuration::{Paths, Settings, files, proxy, registries};
 use skep_local_node::programs::{self, exec};
 use skep_local_node::record::Record;
@@ -48,7 +49,7 @@ pub(crate) fn run(paths: &Paths, settings: &Settings, record: &Record) -> Result
     let proxy = proxy::environment(settings, &record.cluster, &record.node, |name| std::env::var(name).ok());
     let mut variables: Vec<(&str, OsString)> =
         proxy.into_iter().map(|(name, value)| (name, value.into())).collect();
-    variables.push(("PATH", path));
+    variables.extend([("PATH", path), (SMALL_HEAP.0, SMALL_HEAP.1.into())]);
     let arguments = [OsString::from("--config"), file.into()];
     Err(exec(&release.daemon, &arguments, &variables))
 }
