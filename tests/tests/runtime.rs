@@ -253,26 +253,38 @@ fn run_jobs(
     Ok(wrong)
 }
 
-/// A container prints and exits between a kill of containerd and its next start.
-fn ends_while_containerd_is_down(cluster: &TestCluster) -> Result<()> {
+/// Two containers print and exit between a kill of containerd and its next start. The task of one is gone by then, as it is if
+/// containerd is killed while it handles an exit.
+fn end_while_containerd_is_down(cluster: &TestCluster) -> Result<()> {
     let (folder, line) = (cluster.config.dir.join("signals"), "last words\n");
     fs::create_dir(&folder)?;
     let steps = [Step::Await("/signals/go".into()), Step::Out(1000, line.into()), Step::Exit(7)];
-    let mut pod = reporting("unheard", &steps);
-    pod["spec"]["volumes"] = json!([{"name": "signals", "hostPath": {"path": folder}}]);
-    pod["spec"]["containers"][0]["volumeMounts"] = json!([{"name": "signals", "mountPath": "/signals"}]);
-    cluster.create(PODS, &pod)?;
-    cluster.wait_pod_ready("unheard")?;
+    let start = |name: &str| {
+        let mut pod = reporting(name, &steps);
+        pod["spec"]["volumes"] = json!([{"name": "signals", "hostPath": {"path": folder}}]);
+        pod["spec"]["containers"][0]["volumeMounts"] = json!([{"name": "signals", "mountPath": "/signals"}]);
+        cluster.create(PODS, &pod)?;
+        cluster.wait_pod_ready(name)
+    };
+    start("without-task")?;
+    let doomed = shims(cluster)?;
+    start("with-task")?;
     cluster.kill("containerd")?;
     fs::write(folder.join("go"), "")?;
-    cluster
-        .wait("the container's exit", || children(cluster, "skep-shim").is_ok_and(|all| all.is_empty()))?;
+    let state = daemons::paths(&cluster.config, cluster.node(1)?).containerd_state;
+    cluster.wait("the records of both exits", || {
+        let containers = kernel::subdirectories(&state.join("io.containerd.grpc.v1.cri/containers"));
+        containers.iter().filter(|container| container.join("skep-exit").exists()).count() == 2
+    })?;
+    doomed.into_keys().filter_map(Process::now).for_each(|shim| shim.signal(Signal::SIGKILL));
     cluster.start_containerd()?;
-    let pod = || cluster.read(&format!("{PODS}/unheard"));
-    cluster.wait("the end of the pod", || end(&pod()).is_some())?;
-    assert_eq!(end(&pod()).map(|end| &end["exitCode"]), Some(&json!(7)));
-    assert_eq!(log(cluster, "unheard"), Some(line.repeat(1000)));
-    cluster.api.delete(&format!("{PODS}/unheard"))?.success().map(drop)
+    for name in ["with-task", "without-task"] {
+        let pod = || cluster.read(&format!("{PODS}/{name}"));
+        cluster.wait("the end of the pod", || end(&pod()).is_some())?;
+        assert_eq!(end(&pod()).map(|end| &end["exitCode"]), Some(&json!(7)), "{name}");
+    }
+    assert_eq!(log(cluster, "with-task"), Some(line.repeat(1000)));
+    cluster.api.delete(PODS)?.success().map(drop)
 }
 
 mod slow {
@@ -291,7 +303,7 @@ mod slow {
     fn jobs_keep_their_exit_codes_and_logs_while_containerd_is_killed() -> Result<()> {
         let cluster = TestCluster::start_nodes(1)?;
         let before = traces(&cluster)?;
-        ends_while_containerd_is_down(&cluster)?;
+        end_while_containerd_is_down(&cluster)?;
         let kill = || {
             cluster.kill("containerd")?;
             let logging = logging(&cluster)?;

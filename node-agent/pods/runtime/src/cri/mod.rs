@@ -2,6 +2,7 @@
 
 pub mod containerd_task;
 mod create;
+mod lost_exits;
 mod lost_namespaces;
 mod operations;
 mod stats;
@@ -286,7 +287,7 @@ impl Runtime {
             }
             match self.container_status(&c.id).await {
                 Ok(st) => {
-                    let mut container = convert(c, st, self.kind());
+                    let mut container = convert(c, self.recover_exit(st).await?, self.kind());
                     if container.state == State::Exited {
                         message.fill(&mut container, c).await;
                     }

@@ -9,3 +9,6 @@ pub const WITH_PAUSE: &str = "runc";
 pub const NO_PAUSE: &str = "skep.dev/no-pause";
 /// The link to containerd's shim. It is beside the link by which containerd runs Skep's shim in place of that.
 pub const ORIGINAL: &str = "original";
+/// The file in which the shim records a container's end as `CODE REASON`, in containerd's folder for that container. containerd removes
+/// the task before it records the end, and would report an unknown one if it is killed in between.
+pub const EXIT_FILE: &str = "skep-exit";

@@ -18,7 +18,9 @@ use containerd_shim_protos::protobuf::well_known_types::any::Any;
 use containerd_shim_protos::topics;
 use like_runc::Inherited;
 use parking_lot::Mutex;
+use skep_shim_names::EXIT_FILE;
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
@@ -109,6 +111,7 @@ impl Container {
                     && cgroup::oom_kills_of_machine() > oom_kills_before
             }
         };
+        self.record_exit(exit.status, has_lacked_memory).unwrap_or_else(warn);
         if has_lacked_memory {
             let event = TaskOOM { container_id: self.runtime.id.clone(), ..Default::default() };
             let _ = timeout(PATIENCE, self.events.send(topics::TASK_OOM_EVENT_TOPIC, &event)).await;
@@ -121,6 +124,18 @@ impl Container {
         let _ = timeout(PATIENCE, futures::future::join_all(ends)).await;
         self.first.await_delivery().await;
         report_exit(&self.events, &self.runtime.id, &self.runtime.id, self.first.settled().await, exit);
+    }
+
+    /// Writes the [`EXIT_FILE`], with the reason that containerd would give. The folder is above the container's pipes.
+    fn record_exit(&self, status: u32, has_lacked_memory: bool) -> Result {
+        let mut folders = Path::new(&self.first.paths.output).ancestors();
+        let Some(folder) = folders.find(|folder| folder.ends_with(&self.runtime.id)) else { return Ok(()) };
+        let reason = match status {
+            _ if has_lacked_memory => "OOMKilled",
+            0 => "Completed",
+            _ => "Error",
+        };
+        std::fs::write(folder.join(EXIT_FILE), format!("{status} {reason}")).cannot("record the exit code")
     }
 
     /// The first process for an empty id.
