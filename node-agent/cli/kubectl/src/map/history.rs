@@ -194,7 +194,7 @@ impl History {
         self.nodes.iter().flat_map(|node| &node.subjects)
     }
 
-    /// The last hour of a vertex, or else of the servers in some namespaces, or else of all.
+    /// The last hour of a vertex, or else of the traffic from and to some namespaces, or else of all.
     pub(super) fn course(&self, selected: Option<&Vertex>, namespaces: &[&str]) -> Course {
         let api = Vertex::Service { namespace: "default".into(), name: "kubernetes".into() };
         let selected = if selected == Some(&Vertex::ApiServer(Side::Server)) { Some(&api) } else { selected };
@@ -212,7 +212,10 @@ impl History {
             (Some(Vertex::Service { .. }), Measure::Connections) => is_through(named),
             (Some(Vertex::Service { .. }), _) => endpoints.contains(&endpoint(named)),
             (Some(vertex), _) => named.server.as_ref().is_some_and(|end| end.vertex == *vertex),
-            (None, _) => namespaces.is_empty() || namespaces.contains(&named.namespace()),
+            (None, _) => {
+                let ends = [named.namespace(), named.client.vertex.namespace().unwrap_or_default()];
+                namespaces.is_empty() || ends.iter().any(|namespace| namespaces.contains(namespace))
+            }
         };
         let is_own = |named: &Named| {
             Some(&named.client.vertex) == selected
@@ -377,6 +380,18 @@ pub(super) mod tests {
             let found = json!([course["points"][59]["requests"], course["isClient"]]);
             assert_eq!(found, json!([requests, is_client]), "{selected}");
         }
+    }
+
+    #[test]
+    fn a_namespace_has_the_failures_of_its_clients_and_of_its_servers() {
+        let server = Peer { namespace: "data".into(), ..pod("db-1") };
+        let refused = vec![(subject(Measure::Connections, server, "TCP"), counting(60, 60))];
+        let history = history([answer(&[(60.0, 0.0)], refused, &[])]);
+        let failed = |namespaces| course(&history, "", namespaces)["points"][59]["failed"].take();
+        assert_eq!(
+            [&["shop"][..], &["data"], &["shop", "data"], &["other"]].map(failed),
+            [1.0, 1.0, 1.0, 0.0]
+        );
     }
 
     #[test]

@@ -5,22 +5,31 @@
 /** Milliseconds between two requests. */
 const INTERVAL = 2000;
 
-const parameters = new URLSearchParams(location.hash.slice(1));
-const state = {
-  search: parameters.get("search") ?? "",
-  /** The namespaces to show, or null for all. */
-  namespaces: parameters.has("namespaces") ? new Set(parameters.get("namespaces").split(",")) : null,
-  dns: parameters.has("dns"),
-  /** Whether namespaces are folded, except the chosen ones: `all`, `none`, or empty until the map is crowded. */
-  fold: parameters.get("fold") ?? "",
-  /** The namespaces for which the opposite holds. */
-  except: new Set(parameters.get("except")?.split(",")),
-  selected: parameters.get("selected") ?? "",
-  isTable: parameters.get("view") === "table",
-};
+/** Milliseconds after which the figures count as old while a request has no answer. */
+const PATIENCE = 6000;
+
+function stateOfAddress() {
+  const parameters = new URLSearchParams(location.hash.slice(1));
+  return {
+    search: parameters.get("search") ?? "",
+    /** The namespaces to show, or null for all. */
+    namespaces: parameters.has("namespaces") ? new Set(parameters.get("namespaces").split(",")) : null,
+    dns: parameters.has("dns"),
+    /** Whether namespaces are folded, except the chosen ones: `all`, `none`, or empty until the map is crowded. */
+    fold: parameters.get("fold") ?? "",
+    /** The namespaces for which the opposite holds. */
+    except: new Set(parameters.get("except")?.split(",")),
+    selected: parameters.get("selected") ?? "",
+    isTable: parameters.get("view") === "table",
+  };
+}
+
+let state = stateOfAddress();
 
 /** @type {Graph | null} The last response of the server. */
 let data = null;
+/** When it came. */
+let receivedAt = new Date();
 let timer = 0;
 /** Counts requests: an answer that a later one has overtaken is ignored. */
 let requests = 0;
@@ -31,7 +40,8 @@ const details = createDetails(select);
 const timeline = createTimeline();
 const why = createWhy();
 
-function keepState() {
+/** Writes the state into the address. The browser's Back button undoes a step. */
+function keepState(isStep = true) {
   const values = {
     search: state.search,
     namespaces: [...(state.namespaces ?? [])].join(","),
@@ -42,7 +52,20 @@ function keepState() {
     view: state.isTable ? "table" : "",
   };
   const kept = Object.entries(values).filter(([, value]) => value !== "");
-  history.replaceState(null, "", `#${new URLSearchParams(kept)}`);
+  const address = String(new URLSearchParams(kept));
+  if (address !== location.hash.slice(1)) {
+    history[isStep ? "pushState" : "replaceState"](null, "", `#${address}`);
+  }
+}
+
+/** Shows the view that the address names. */
+function followAddress() {
+  state = stateOfAddress();
+  inputById("search").value = state.search;
+  inputById("dns").checked = state.dns;
+  scene.select(state.selected);
+  draw(true);
+  refresh();
 }
 
 const isFolded = (namespace) => (state.fold === "all" && !state.namespaces?.has(namespace)) !== state.except.has(namespace);
@@ -57,11 +80,13 @@ function draw(isNew = false) {
     return;
   }
   const shown = shownGraph(data, state);
-  const selected = shown.vertices.find(({ id }) => id === state.selected);
-  details.show(selected, shown, data.selected?.id === state.selected ? data.selected : undefined);
+  // A filter hides boxes, and leaves the facts about the selected one as they are.
+  const whole = shownGraph(data, { ...state, namespaces: null });
+  const selected = whole.vertices.find(({ id }) => id === state.selected);
+  details.show(selected, whole, data.selected?.id === state.selected ? data.selected : undefined);
   timeline.follow(selected, state.namespaces);
   why.follow(selected);
-  let count = shown.links.length;
+  let count = shown.vertices.filter((vertex) => matches(vertex, state.search)).length;
   if (state.isTable) {
     count = linkTable.show(shown, state.search);
   } else {
@@ -97,16 +122,21 @@ function showFolding() {
   draw(true);
 }
 
+/** Selects a vertex, or nothing. If keys have chosen it, the focus goes to its details. */
 function select(id) {
+  const isByKey = document.activeElement.matches("main button:focus-visible");
   state.selected = id;
   scene.select(id);
   keepState();
   draw();
   // The details may cover it.
   if (!state.isTable && scene.isFitted()) {
-    scene.fit();
+    scene.refit();
   } else {
     scene.reveal(id, 0);
+  }
+  if (isByKey && id !== "") {
+    byId("details-title").focus();
   }
   // The pods behind it come with the next answer.
   refresh();
@@ -169,12 +199,21 @@ function showState() {
   setText(byId("state"), countText(nodes - problems.length, "node", "nodes") + missing);
 }
 
+/** Marks the figures as old. */
+function showSilence(advice) {
+  const age = data === null ? "" : ` The figures are from ${receivedAt.toLocaleTimeString()}.`;
+  showText(byId("problem"), `“kubectl skep map” does not answer. ${advice}${age}`);
+  document.body.classList.add("stale");
+}
+
 async function refresh() {
   clearTimeout(timer);
   requests += 1;
   const request = requests;
-  const response = fetch(`traffic?selected=${encodeURIComponent(state.selected)}`);
+  const response = fetch(`traffic?selected=${encodeURIComponent(state.selected)}`, { signal: AbortSignal.timeout(5 * PATIENCE) });
+  const late = setTimeout(() => request === requests && showSilence("It still waits for the cluster, or hangs."), PATIENCE);
   const answer = await response.then((one) => one.json()).catch(() => null);
+  clearTimeout(late);
   if (request !== requests) {
     return;
   }
@@ -183,10 +222,11 @@ async function refresh() {
     timer = setTimeout(refresh, INTERVAL);
   }
   if (answer === null) {
-    showText(byId("problem"), "“kubectl skep map” does not answer. Start it again, and open the address that it prints.");
+    showSilence("Start it again, and open the address that it prints.");
     return;
   }
-  data = answer;
+  [data, receivedAt] = [answer, new Date()];
+  document.body.classList.remove("stale");
   showState();
   draw();
 }
@@ -207,14 +247,21 @@ for (const [id, isTable] of Object.entries({ "show-map": false, "show-table": tr
 }
 
 const search = inputById("search");
-search.value = state.search;
-search.addEventListener("input", () => {
-  state.search = search.value;
-  keepState();
+function searchFor(text) {
+  [state.search, search.value] = [text, text];
+  keepState(false);
   draw();
-});
+}
+search.addEventListener("input", () => searchFor(search.value));
 search.addEventListener("keydown", (event) => {
-  if (event.key === "Enter" && data !== null) {
+  if (event.key === "Escape") {
+    event.preventDefault();
+    if (state.search === "") {
+      closeDetails();
+      search.blur();
+    }
+    searchFor("");
+  } else if (event.key === "Enter" && data !== null) {
     const found = shownGraph(data, state).vertices.filter((vertex) => matches(vertex, state.search));
     // Enter goes from match to match.
     const next = found[(found.findIndex(({ id }) => id === state.selected) + 1) % found.length];
@@ -231,8 +278,12 @@ document.addEventListener("click", (event) => {
     menu.open = false;
   }
 });
+menu.addEventListener("focusout", ({ relatedTarget }) => {
+  if (relatedTarget instanceof Node && !menu.contains(relatedTarget)) {
+    menu.open = false;
+  }
+});
 byId("all-namespaces").addEventListener("change", () => chooseNamespaces(null));
-inputById("dns").checked = state.dns;
 byId("dns").addEventListener("change", () => {
   state.dns = inputById("dns").checked;
   keepState();
@@ -280,6 +331,19 @@ document.addEventListener("keydown", (event) => {
   }
 });
 
-scene.select(state.selected);
-draw();
-refresh();
+// The first click of a double click moves the map, so the second one would hit something else.
+let hasClickedVertex = false;
+document.addEventListener(
+  "click",
+  (event) => {
+    if (event.detail <= 1) {
+      hasClickedVertex = targetOf(event).closest(".vertex") !== null;
+    } else if (hasClickedVertex) {
+      event.stopPropagation();
+    }
+  },
+  { capture: true },
+);
+
+window.addEventListener("hashchange", followAddress);
+followAddress();

@@ -124,13 +124,21 @@ function createScene(select, toggle) {
     }
   }
 
-  /** Emphasizes the links of the selected vertex, or of the one below the pointer. */
+  /** Shows everything, unless the selected vertex would be too small to be read. */
+  function refit() {
+    fit();
+    reveal(selected);
+    isFitted = true;
+  }
+
+  /** Emphasizes the links of the selected vertex, or of the one below the pointer, and those that reach it through a Service. */
   function emphasize() {
     const focus = layout.boxes.has(hovered) ? hovered : selected;
+    const indirect = new Set(linksThroughServices(graph.links, focus).map(linkKey));
     const near = new Set([focus]);
     for (const node of [...childrenOf("links"), ...childrenOf("labels")]) {
       const { from, to } = node.dataset;
-      const isNear = from === focus || to === focus;
+      const isNear = from === focus || to === focus || indirect.has(linkKey({ from, to }));
       node.classList.toggle("near", isNear);
       if (isNear) {
         near.add(from).add(to);
@@ -320,8 +328,9 @@ function createScene(select, toggle) {
     const sums = new Map(graph.vertices.map(({ id }) => [id, { life: 0, calls: 0, called: 0, trouble: "" }]));
     for (const link of graph.links) {
       const [client, server] = [sums.get(link.from), sums.get(link.to)];
-      client.calls += link.opened;
-      server.called += link.opened;
+      const rate = link.requests + link.turns >= NONE ? link.requests + link.turns : link.opened;
+      client.calls += rate;
+      server.called += rate;
       client.life = Math.max(client.life, lifeOf(link.idle));
       server.life = Math.max(server.life, lifeOf(link.idle));
       if (client === server) {
@@ -344,7 +353,7 @@ function createScene(select, toggle) {
     reach(layout.boxes.has(reachable) ? reachable : graph.vertices[0]?.id);
     emphasize();
     if (hasChanged && (isFitted || layout.isNew)) {
-      fit();
+      refit();
     }
   }
 
@@ -407,6 +416,7 @@ function createScene(select, toggle) {
     show,
     zoom,
     fit,
+    refit,
     reveal,
     isFitted: () => isFitted,
     select(id) {

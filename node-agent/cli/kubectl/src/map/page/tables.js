@@ -92,7 +92,7 @@ function nameCell(select) {
   const button = element("button", "name");
   button.type = "button";
   button.addEventListener("click", () => select(button.dataset.id));
-  const cell = element("th", "", [button, element("span", "exclusion")]);
+  const cell = element("th", "", [button, Object.assign(element("span", "through"), { hidden: true }), element("span", "exclusion")]);
   cell.scope = "row";
   return cell;
 }
@@ -200,17 +200,23 @@ function createLinkTable(select) {
  * @param {(id: string) => void} select called when the user chooses another vertex
  */
 function createDetails(select) {
+  /** @type {string | undefined} */
+  let shownId;
+
   /**
    * Shows the links to other vertices.
    * @param {string} id
    * @param {Link[]} links
    * @param {"from" | "to"} other the field with their ids
    * @param {Map<string, VertexRow>} byName
+   * @param {Link[]} indirect further links, which end at a Service
    */
-  function showLinks(id, links, other, byName) {
-    const items = new Map(links.map((link) => [linkKey(link), link]));
+  function showLinks(id, links, other, byName, indirect = []) {
+    const items = new Map([...links, ...indirect].map((link) => [linkKey(link), link]));
     showSmallTable(id, other === "to" ? "To" : "From", FEW_FIGURES, items, () => nameCell(select), (part, link) => {
-      updateName(updateRows(part, FEW_FIGURES, link, remarksText(link)), byName.get(link[other]));
+      const head = updateRows(part, FEW_FIGURES, link, remarksText(link));
+      updateName(head, byName.get(link[other]));
+      showText(head.children[1], indirect.includes(link) ? `through ${fullName(byName.get(link.to))}` : "");
     });
   }
 
@@ -259,12 +265,16 @@ function createDetails(select) {
   return {
     /**
      * Shows a vertex of the graph, or nothing.
-     * @param {VertexRow | undefined} vertex
+     * @param {ShownVertex | undefined} vertex
      * @param {ShownGraph} shown
      * @param {Selected | undefined} selected what the server says about it; missing until its next answer
      */
     show(vertex, { vertices, links, exclusions }, selected) {
       byId("details").hidden = vertex === undefined;
+      if (vertex?.id !== shownId) {
+        shownId = vertex?.id;
+        byId("details").scrollTop = 0;
+      }
       if (vertex === undefined) {
         return;
       }
@@ -274,13 +284,13 @@ function createDetails(select) {
       setText(byId("details-kind"), vertex.namespace ? `${detail}, namespace ${vertex.namespace}` : detail);
       showText(byId("details-exclusions"), exclusionsOf(vertex, exclusions));
       showText(byId("details-dns"), dnsText(selected));
-      const policies = new Set(links.filter(({ from, to }) => from === vertex.id || to === vertex.id).flatMap((link) => link.policies));
-      showText(byId("details-policies"), policies.size > 0 ? `Connections are refused by ${[...policies].join(", ")}` : "");
+      showText(byId("details-policies"), vertex.policies.length > 0 ? `Connections are refused by ${vertex.policies.join(", ")}` : "");
       showLinks("calls", links.filter(({ from }) => from === vertex.id), "to", byName);
-      showLinks("callers", links.filter(({ to }) => to === vertex.id), "from", byName);
+      showLinks("callers", links.filter(({ to }) => to === vertex.id), "from", byName, linksThroughServices(links, vertex.id));
       const titles = { apiserver: "Servers", nodes: "Nodes", pods: "Addresses", outside: "Addresses", domain: "Addresses" };
       setText(byId("members-title"), titles[typeOf(vertex.id)] ?? "Pods");
       showMembers(selected);
+      byId("members").classList.toggle("unknown", vertex.members > 0);
       showRoutes(selected);
       const hasPods = ["workload", "service"].includes(typeOf(vertex.id)) && vertex.members > 0;
       const isCounted = selected?.counted || selected?.members.some(({ server }) => server?.requests > 0);

@@ -21,7 +21,8 @@
  */
 
 /**
- * @typedef {VertexRow & {group: string, inside?: VertexRow[]}} ShownVertex `inside` has the vertices of a folded namespace
+ * @typedef {VertexRow & {group: string, inside?: VertexRow[], policies?: string[]}} ShownVertex `inside` has the vertices of a folded
+ *   namespace, and `policies` those that refuse its connections
  * @typedef {{vertices: ShownVertex[], links: Link[], exclusions?: Exclusion[]}} ShownGraph
  * @typedef {{text: string, style: string}} Row a row of a label; its style is `failing`, `erring` or empty
  */
@@ -37,6 +38,9 @@ const FADING = [15, 120];
 
 /** The most rows that a label has room for. */
 const LABEL_ROWS = 3;
+
+/** What controllers append to a workload's name: a number, or random characters, among which are no vowels. */
+const POD_SUFFIX = /^(-[0-9b-df-hj-np-tv-xz]+)+$/;
 
 const short = (value) => (value < 9.95 ? value.toFixed(1) : value.toFixed(0));
 
@@ -329,10 +333,24 @@ function shownGraph(graph, { namespaces, dns }) {
   const links = graph.links.filter(
     (link) => (dns || !link.dns) && (isChosen(link.from) || isChosen(link.to)),
   );
-  const ends = new Set(links.flatMap(({ from, to }) => [from, to]));
-  // What is in no namespace is a group of its own.
-  const vertices = graph.vertices.filter(({ id }) => ends.has(id)).map((vertex) => ({ ...vertex, group: vertex.namespace || vertex.id }));
+  const ends = groupedBy(links.flatMap(({ from, to, policies = [] }) => [from, to].map((id) => ({ id, policies }))), ({ id }) => id);
+  const vertices = graph.vertices.filter(({ id }) => ends.has(id)).map((vertex) => ({
+    ...vertex,
+    // What is in no namespace is a group of its own.
+    group: vertex.namespace || vertex.id,
+    policies: [...new Set(ends.get(vertex.id).flatMap(({ policies }) => policies))],
+  }));
   return { vertices, links, exclusions: graph.exclusions };
+}
+
+/**
+ * The links from clients to the Services that lead to a vertex.
+ * @param {Link[]} links
+ * @param {string} id
+ */
+function linksThroughServices(links, id) {
+  const services = new Set(links.filter(({ from, to }) => to === id && typeOf(from) === "service").map(({ from }) => from));
+  return links.filter(({ to }) => services.has(to));
 }
 
 /** @param {ShownGraph} shown */
@@ -400,7 +418,7 @@ function emptyText(graph, shown, { search, namespaces }) {
     return isUnknown ? "" : "No connections yet. They appear here as soon as pods talk to each other.";
   }
   if (shown.links.length > 0) {
-    return `No name matches “${search}”.`;
+    return `No workload, pod, Service, route object or refusing policy matches “${search}”.`;
   }
   return namespaces === null
     ? "Only DNS queries at the moment."
@@ -408,11 +426,13 @@ function emptyText(graph, shown, { search, namespaces }) {
 }
 
 /**
- * Whether a vertex matches what was typed into the search field.
- * @param {VertexRow} vertex
+ * Whether a vertex matches what was typed into the search field. The name of a pod begins with that of its workload.
+ * @param {VertexRow & {policies?: string[]}} vertex
  * @param {string} search
  */
 function matches(vertex, search) {
-  const text = `${fullName(vertex)} ${vertex.kind}`.toLowerCase();
-  return search.toLowerCase().split(/\s+/).every((word) => text.includes(word));
+  const text = [fullName(vertex), vertex.kind, ...(vertex.policies ?? [])].join(" ").toLowerCase();
+  const owners = typeOf(vertex.id) === "workload" ? [vertex.name, fullName(vertex)] : [];
+  const isPod = (word) => owners.some((name) => word.startsWith(name) && POD_SUFFIX.test(word.slice(name.length)));
+  return search.toLowerCase().split(/\s+/).every((word) => text.includes(word) || isPod(word));
 }
