@@ -5,6 +5,7 @@
 
 mod answers;
 mod kinds;
+mod objects;
 pub(crate) mod shop;
 
 use std::sync::{Mutex, PoisonError};

@@ -27,6 +27,7 @@ pub mod users;
 
 pub use class::{INNER, has_word, wanted_value};
 pub use controllers::is_of_controller;
+pub use gateways::route::intersect as hosts_intersect;
 pub use ingresses::{Exposure, Implied};
 pub use inputs::{DEFAULT_CLASS, NGINX_PREFIX};
 pub use json::list;

@@ -78,6 +78,14 @@ pub enum Kind {
     StaleAddress,
     /// The gateway has no valid certificate for a host.
     Certificate,
+    /// An object or a node reports a fault.
+    Condition,
+    /// Somebody has suspended a Job, paused a rollout or cordoned a node.
+    Suspended,
+    /// A budget keeps a pod on a cordoned node.
+    Budget,
+    /// A Service of the type LoadBalancer has no address.
+    NoAddress,
 }
 
 /// What is wrong, and where. Fields that do not apply are empty.
@@ -109,6 +117,9 @@ pub struct Cause {
     /// The DNS name, or the server outside the cluster.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub name: String,
+    /// The object that reports the fault or has caused it, as `Kind/name`.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub object: String,
 }
 
 /// The result of a diagnosis. Its texts contain names from the network, which may have any character.
@@ -131,7 +142,24 @@ pub struct Answer {
     pub unseen: Vec<String>,
 }
 
+pub(crate) fn found(cause: Cause, summary: String, next: String) -> Answer {
+    Answer { verdict: Verdict::Cause, cause: Some(cause), summary, next, ..Answer::default() }
+}
+
+pub(crate) fn unknown(summary: String, next: String) -> Answer {
+    Answer { verdict: Verdict::Unknown, summary, next, ..Answer::default() }
+}
+
 impl Answer {
+    pub(crate) fn with(mut self, evidence: impl IntoIterator<Item = String>) -> Self {
+        self.evidence.extend(evidence);
+        self
+    }
+
+    pub(crate) fn kind(&self) -> Option<Kind> {
+        self.cause.as_ref().map(|cause| cause.kind)
+    }
+
     /// At most 20 lines of 80 columns, without control characters.
     #[must_use]
     pub fn text(&self) -> String {

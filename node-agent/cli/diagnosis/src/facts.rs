@@ -1,5 +1,6 @@
 //! What a diagnosis knows: objects of the API server, and the answers of the nodes' agents.
 
+use crate::objects::{self, Reported};
 use jiff::Timestamp;
 use serde_json::Value;
 use skep_base::cidr::{self, IpNet};
@@ -7,7 +8,8 @@ use skep_reports::{FlowHistory, ServiceName, Workload};
 use skep_views::pod_details::{self, ContainerStatus};
 use skep_views::service::ServiceSpec;
 use skep_views::{
-    Condition, Event, FromTree as _, NodeDetails, ObjectMeta, PodDetails, ServiceDetails, TextMap,
+    Condition, ConditionDetails, Event, FromTree as _, NodeDetails, ObjectMeta, PodDetails, ServiceDetails,
+    Text, TextMap,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -25,6 +27,10 @@ pub enum TargetKind {
     Ingress,
     /// An HTTPRoute.
     HttpRoute,
+    /// A Gateway.
+    Gateway,
+    /// A node.
+    Node,
 }
 
 /// What is diagnosed. It is displayed as `service/NAME`.
@@ -55,8 +61,16 @@ pub struct Facts {
     pub namespaces: BTreeMap<String, Namespace>,
     /// For an Ingress or route: the Services that it leads to.
     pub backends: BTreeSet<ServiceName>,
-    /// For an Ingress: a host for which the gateway has no valid certificate, and a sentence that says why.
+    /// For an Ingress, route or Gateway: a host for which the gateway has no valid certificate, and a sentence that says why.
     pub bad_certificate: Option<(String, String)>,
+    /// The target's own objects, and the workloads, Services, autoscalers and budgets of its namespace.
+    pub objects: Vec<Reported>,
+    /// The Events of the type `Warning` about those.
+    pub warnings: Vec<Event>,
+    /// Whether some of them, or a certificate, could not be read.
+    pub is_unchecked: bool,
+    /// When the ConfigMaps of the blamed workload were last changed, by their names.
+    pub changes: BTreeMap<String, Timestamp>,
     /// What could not be read, in sentences.
     pub unseen: Vec<String>,
 }
@@ -80,10 +94,18 @@ impl Facts {
                     let mut peers = subjects.flat_map(|one| [&one.client, &one.server]);
                     self.pods(namespace).any(|pod| pod.workload == *name)
                         || self.revisions(namespace).iter().any(|one| one.workload == *name)
+                        || self.objects.iter().any(|one| one.meta.name == **name && one.is_workload())
                         || peers.any(|peer| peer.namespace == *namespace && peer.workload == *name)
                 }
-                TargetKind::Ingress | TargetKind::HttpRoute => true,
+                TargetKind::Ingress | TargetKind::HttpRoute | TargetKind::Gateway | TargetKind::Node => true,
             }
+    }
+
+    /// The names of the ConfigMaps that the pods of a workload use.
+    #[must_use]
+    pub fn config_maps(&self, namespace: &str, workload: &str) -> BTreeSet<String> {
+        let pods = self.pods(namespace).filter(|pod| pod.workload == workload);
+        pods.flat_map(|pod| &pod.config_maps).cloned().collect()
     }
 
     /// Seconds since a time; infinite if it is not known.
@@ -131,9 +153,16 @@ pub struct Node {
     pub is_forbidden: bool,
     /// Whether the time limit for the last request to its agent has passed.
     pub is_late: bool,
+    /// What its agent reports as not working, if it was asked for that.
+    pub problems: Vec<String>,
     pub(crate) is_ready: bool,
     /// When that has changed last.
     pub(crate) changed: Option<Timestamp>,
+    /// Why it is so.
+    pub(crate) message: String,
+    /// Its other conditions that report a fault.
+    pub(crate) faults: Vec<Condition>,
+    pub(crate) is_cordoned: bool,
     pub(crate) ranges: Vec<IpNet>,
 }
 
@@ -141,7 +170,20 @@ impl Node {
     /// Reads a Node.
     #[must_use]
     pub fn read(node: &NodeDetails) -> Self {
+        let conditions = node.status.conditions.iter().cloned();
+        let conditions = conditions.map(
+            |ConditionDetails { kind, status, reason, message, last_transition_time, .. }| Condition {
+                kind,
+                status,
+                reason,
+                message,
+                last_transition_time,
+            },
+        );
         Node {
+            message: node.ready_condition().map_or("it has no status", |ready| &ready.message).to_owned(),
+            faults: conditions.filter(objects::is_bad).collect(),
+            is_cordoned: node.spec.unschedulable,
             is_ready: node.is_ready(),
             changed: node.ready_condition().and_then(|ready| ready.last_transition_time),
             ranges: node.spec.pod_cidrs.iter().filter_map(|one| cidr::parse(one)).collect(),
@@ -180,7 +222,8 @@ impl Namespace {
     pub fn add(&mut self, resource: &str, object: &Value) {
         match resource {
             "pods" => {
-                let pod = Pod::read(&PodDetails::from_tree(object));
+                let config_maps = objects::config_maps(&object["spec"]);
+                let pod = Pod { config_maps, ..Pod::read(&PodDetails::from_tree(object)) };
                 self.pods.insert(pod.name.clone(), pod);
             }
             "services" => {
@@ -201,8 +244,19 @@ skep_views::views! {
     struct RevisionObject {
         metadata: ObjectMeta = "metadata",
         revision: Option<u64> = "revision",
-        replicas: Option<u64> = "spec" / "replicas",
+        spec: RevisionSpec = "spec",
+        recorded: RevisionSpec = "data" / "spec",
         conditions: Box<[Condition]> = "status" / "conditions",
+    }
+
+    struct RevisionSpec {
+        replicas: Option<u64> = "replicas",
+        template: Option<Template> = "template",
+    }
+
+    pub(crate) struct Template {
+        annotations: BTreeMap<Text, Text> = "metadata" / "annotations",
+        spec: Value = "spec",
     }
 }
 
@@ -233,6 +287,7 @@ pub(crate) struct Pod {
     /// The declared ports with their names.
     pub(crate) ports: Vec<(u16, String)>,
     pub(crate) containers: Vec<Container>,
+    pub(crate) config_maps: BTreeSet<String>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -293,6 +348,7 @@ impl Pod {
             evicted: (status.reason == "Evicted").then(|| status.message.to_string()),
             ports: ports.map(|port| (port.container_port, port.name.to_string())).collect(),
             containers: states.map(container).collect(),
+            config_maps: BTreeSet::new(),
         }
     }
 }
@@ -336,23 +392,28 @@ pub(crate) struct Revision {
     pub(crate) replicas: Option<u64>,
     /// Why pods cannot be created.
     pub(crate) failure: String,
+    /// Without the time of a restart.
+    pub(crate) template: Template,
 }
 
 impl Revision {
     fn read(
-        RevisionObject { metadata: meta, revision, replicas, conditions }: RevisionObject,
+        RevisionObject { metadata: meta, revision, spec, recorded, conditions }: RevisionObject,
     ) -> Option<Self> {
         let owner = meta.controller()?;
         let annotated = meta.annotations.get("deployment.kubernetes.io/revision");
         let failure = conditions.iter().find(|condition| condition.kind == "ReplicaFailure");
+        let mut template = spec.template.or(recorded.template).unwrap_or_default();
+        template.annotations.remove("kubectl.kubernetes.io/restartedAt");
         Some(Revision {
+            template,
             workload: owner.name.to_string(),
             kind: owner.kind.to_string(),
             hash: meta.name.rsplit('-').next()?.to_owned(),
             number: annotated.and_then(|text| text.parse().ok()).or(revision)?,
             created: meta.creation_timestamp,
             labels: meta.labels,
-            replicas,
+            replicas: spec.replicas,
             failure: failure.map(|failure| failure.message.to_string()).unwrap_or_default(),
         })
     }

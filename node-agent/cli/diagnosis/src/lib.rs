@@ -4,10 +4,12 @@
 //! an episode in time and size, until it arrives at a fact such as a dropped packet, or at a workload whose dependencies work.
 
 mod answer;
+mod checks;
 mod course;
 mod episodes;
 mod facts;
 mod loss;
+mod objects;
 mod search;
 #[cfg(test)]
 mod tests;
@@ -17,5 +19,6 @@ mod words;
 pub use answer::{Answer, Cause, Kind, Verdict};
 pub use facts::{Facts, Namespace, Node, Target, TargetKind, workload_of};
 pub use loss::{LossyPath, lossy_paths, suggests_loss};
+pub use objects::Reported;
 pub use search::{MissingFacts, diagnose, wanted};
 pub use words::listed;

@@ -1,6 +1,6 @@
 //! Packet loss, by the retransmissions between pairs of nodes.
 
-use crate::course::Sums;
+use crate::course::{Sums, share};
 use skep_reports::{Measure, Peer, Timeline};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -21,7 +21,7 @@ pub fn suggests_loss(resent: f64, segments: f64, fewest: f64) -> bool {
 /// Two nodes between whose pods many segments were sent again.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct LossyPath {
-    /// In alphabetical order. They are equal for traffic within a node.
+    /// In alphabetical order.
     pub nodes: [String; 2],
     /// Segments that were sent again, in both directions.
     pub retransmitted: u64,
@@ -33,8 +33,7 @@ impl fmt::Display for LossyPath {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let LossyPath { nodes: [one, other], retransmitted, segments } = self;
         let percent = 100.0 * *retransmitted as f64 / (*segments).max(1) as f64;
-        write!(f, "{percent:.0} % of the TCP segments ")?;
-        if one == other { write!(f, "within node {one}") } else { write!(f, "between {one} and {other}") }?;
+        write!(f, "{percent:.0} % of the TCP segments between {one} and {other}")?;
         write!(f, " were sent again ({retransmitted} of {segments})")
     }
 }
@@ -79,9 +78,19 @@ impl Paths {
         }
     }
 
-    /// The worst one first.
+    /// Whether the retransmissions between two nodes tell something about the network. A node that lacks CPU acknowledges late, and
+    /// then its pods also repeat segments to each other, where no network lies between them.
+    pub(crate) fn is_beyond_load(&self, nodes: &[String; 2]) -> bool {
+        let share = |Path { connections, .. }: &Path| share(connections.resent, connections.segments);
+        let within = nodes.iter().filter_map(|node| self.0.get(&[node.clone(), node.clone()]));
+        let within =
+            within.filter(|path| path.connections.resent >= FEWEST / 3.0).map(share).fold(0.0, f64::max);
+        self.0.get(nodes).is_none_or(|path| share(path) >= 3.0 * within)
+    }
+
+    /// The worst one first. Traffic within a node crosses no network.
     pub(crate) fn lossy(&self) -> Vec<LossyPath> {
-        let lossy = self.0.iter().filter(|(_, path)| path.is_lossy());
+        let lossy = self.0.iter().filter(|(nodes, path)| nodes[0] != nodes[1] && path.is_lossy());
         let mut paths = Vec::from_iter(lossy.map(|(nodes, Path { connections, .. })| LossyPath {
             nodes: nodes.clone(),
             retransmitted: connections.resent as u64,
@@ -95,7 +104,6 @@ impl Paths {
     pub(crate) fn shared_node(&self) -> Option<String> {
         let lossy = self.lossy();
         let mut shared = lossy.first()?.nodes.to_vec();
-        shared.dedup();
         shared.retain(|node| lossy.iter().all(|path| path.nodes.contains(node)));
         if shared.len() > 1 {
             let clean = || self.0.iter().filter(|([one, other], path)| one != other && path.is_clean());
@@ -162,6 +170,20 @@ mod tests {
             Path { connections, at_clients: calls(busy), at_servers: calls(1.0) }.is_lossy()
         };
         assert_eq!([1.1, 21.0].map(is_lossy), [false, true]);
+    }
+
+    #[test]
+    fn retransmissions_that_also_happen_within_a_node_are_no_loss() {
+        let is_loss = |between, within| {
+            let mut paths = Paths::default();
+            for (other, resent) in [("b", between), ("a", within)] {
+                let sums = Sums { resent, segments: 1000.0, ..Sums::default() };
+                paths.add(["a", other].map(str::to_owned), Measure::Connections, &sums);
+            }
+            paths.lossy().iter().any(|path| paths.is_beyond_load(&path.nodes))
+        };
+        let cases = [(0.0, 100.0), (40.0, 30.0), (200.0, 30.0), (40.0, 0.0)];
+        assert_eq!(cases.map(|(between, within)| is_loss(between, within)), [false, false, true, true]);
     }
 
     #[test]

@@ -117,10 +117,8 @@ impl Loss {
             nodes.iter().find(has_it).map(|node| node.name.clone())
         };
         let timelines = answers.iter().filter_map(|(_, answer)| answer.as_ref().ok());
-        let mut paths = lossy_paths(timelines, node_of, LOSS_SECONDS);
-        paths.retain(|path| path.nodes[0] != path.nodes[1]);
         Self {
-            paths,
+            paths: lossy_paths(timelines, node_of, LOSS_SECONDS),
             unknown: answers.into_iter().filter_map(|(node, answer)| Some((node, answer.err()?))).collect(),
         }
     }

@@ -101,7 +101,8 @@ fn listeners<'a>(
 }
 
 /// Whether some host matches both names, which may be wildcards or empty.
-pub(crate) fn intersect(one: &str, other: &str) -> bool {
+#[must_use]
+pub fn intersect(one: &str, other: &str) -> bool {
     let covers = |wide: &str, narrow: &str| {
         wide.is_empty() || wide.strip_prefix('*').is_some_and(|suffix| narrow.ends_with(suffix))
     };

@@ -304,13 +304,15 @@ impl<'a> Search<'a> {
 
     /// The loss on a link. All traffic between nodes helps to tell which of them is at fault.
     pub(super) fn packet_loss(&self, link: &Link<'a>) -> Option<Answer> {
-        let path = link.paths.lossy().into_iter().next()?;
+        let lossy = link.paths.lossy();
+        lossy.first()?;
         let between_nodes = self
             .traffic
             .series
             .iter()
             .filter(|one| !one.client.node.is_empty() && !one.server.node.is_empty());
         let all = self.paths(&Vec::from_iter(between_nodes));
+        let path = lossy.into_iter().find(|path| all.is_beyond_load(&path.nodes))?;
         let node = all.shared_node().filter(|node| path.nodes.contains(node)).unwrap_or_default();
         let [one, other] = &path.nodes;
         let summary = match node.as_str() {
@@ -328,9 +330,8 @@ impl<'a> Search<'a> {
                 let (client, server) = (time(client), time(server));
                 format!("Clients waited {client} for {}, which answered in {server}.", link.server.name())
             });
-        let mut nodes =
+        let nodes =
             Vec::from_iter(path.nodes.iter().filter(|node| self.facts.nodes.contains_key(*node)).cloned());
-        nodes.dedup();
         let next = kubectl(&format!("skep status {}", nodes.join(" ")));
         let name = if let Party::Outside(name) = link.server { name.clone() } else { String::new() };
         let cause = Cause { kind: Kind::PacketLoss, node, nodes, name, ..Cause::default() };

@@ -47,6 +47,7 @@ impl<'a> Front<'a> {
             TargetKind::Ingress | TargetKind::HttpRoute => {
                 facts.backends.iter().cloned().flat_map(served).collect()
             }
+            TargetKind::Gateway | TargetKind::Node => BTreeSet::new(),
             TargetKind::Workload => {
                 let workload = Party::Workload(namespace, name);
                 let services = traffic.received(&workload).into_iter().filter_map(|one| one.service.clone());

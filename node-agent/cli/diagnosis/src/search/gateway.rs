@@ -1,9 +1,9 @@
 //! Causes before the Services of an Ingress or route: the gateway's own responses, and its certificates.
 
-use super::{Requests, Search, found, unknown};
-use crate::answer::{Answer, Cause, Kind, Verdict};
+use super::{Requests, Search, unknown};
+use crate::answer::{Answer, Verdict};
+use crate::checks;
 use crate::traffic::course;
-use crate::words::kubectl;
 
 impl Search<'_> {
     /// Errors of which most have reached no pod.
@@ -24,20 +24,14 @@ impl Search<'_> {
     /// Adds a certificate that is not valid. It explains missing requests, but not those that have arrived and failed.
     pub(super) fn with_certificate(&self, answer: Answer) -> Answer {
         let Some((host, fault)) = &self.facts.bad_certificate else { return answer };
-        let next = kubectl(&format!("skep trace https://{host}"));
-        let summary = format!("{fault} Clients that verify it cannot connect to {host}.");
+        let blamed = checks::bad_certificate(self.front.target, host, fault);
         let (stop, now) = (self.stop(), self.of_clients().sum(&(0..3)));
         let new = if answer.verdict == Verdict::Cause || now.errors > 0.0 {
             return answer.with([format!("Also: {fault}")]);
         } else if stop.is_some() || !now.is_active() {
-            let namespace = self.front.target.namespace.clone();
-            found(
-                Cause { kind: Kind::Certificate, namespace, name: host.clone(), ..Cause::default() },
-                summary,
-                next,
-            )
+            blamed
         } else if answer.verdict == Verdict::Healthy {
-            unknown(summary + " Some requests still arrive.", next)
+            unknown(blamed.summary + " Some requests still arrive.", blamed.next)
         } else {
             return answer.with([format!("Also: {fault}")]);
         };

@@ -5,13 +5,15 @@ mod endpoints;
 mod front;
 mod gateway;
 mod links;
+mod objects;
 mod quiet;
 mod states;
 mod workloads;
 
 pub use front::{MissingFacts, wanted};
 
-use crate::answer::{Answer, Cause, Kind, Verdict};
+use crate::answer::{Answer, Cause, Kind, Verdict, found, unknown};
+use crate::checks;
 use crate::course::{Course, Harm, SLICE, SLICES, Scope, age, share};
 use crate::episodes::{Episode, Signal, Symptom, are_many};
 use crate::facts::{Facts, Pod, Target, TargetKind};
@@ -34,6 +36,22 @@ const ATTEMPTS: usize = 8;
 /// Names the cause of the target's present trouble, or else of its worst trouble in the last five minutes or `since`.
 #[must_use]
 pub fn diagnose(facts: &Facts, target: &Target, since: Option<Duration>) -> Answer {
+    let (path, unseen) = (vec![target.to_string()], facts.unseen.clone());
+    let mut answer = match target.kind {
+        TargetKind::Node => Answer { path, unseen, ..checks::node(facts, &target.name) },
+        TargetKind::Gateway => Answer { path, unseen, ..checks::gateway(facts, target) },
+        _ => search(facts, target, since),
+    };
+    if answer.verdict == Verdict::Healthy && facts.is_unchecked {
+        answer.verdict = Verdict::Unknown;
+        answer.summary =
+            format!("No fault of {target} was found, but some of its objects could not be checked.");
+    }
+    answer
+}
+
+/// The answer for a target that has requests.
+fn search(facts: &Facts, target: &Target, since: Option<Duration>) -> Answer {
     let only = front::only(facts, target);
     let traffic = Traffic::of(facts, only);
     let front = Front::of(facts, &traffic, target);
@@ -50,7 +68,8 @@ pub fn diagnose(facts: &Facts, target: &Target, since: Option<Duration>) -> Answ
         is_over: false,
         is_steady: false,
     };
-    let mut answer = search.with_certificate(search.answer(since.is_some()));
+    let answer = search.with_certificate(search.answer(since.is_some()));
+    let mut answer = search.with_changes(search.with_objects(answer));
     if target.kind != TargetKind::Workload || answer.path.is_empty() {
         answer.path.insert(0, target.to_string());
     }
@@ -376,24 +395,5 @@ fn who(party: &Party, pods: &[&str]) -> String {
         (Party::Workload(..), _) => format!("Workload {party}"),
         (Party::Outside(name), _) => format!("Server {name}"),
         _ => party.to_string(),
-    }
-}
-
-fn found(cause: Cause, summary: String, next: String) -> Answer {
-    Answer { verdict: Verdict::Cause, cause: Some(cause), summary, next, ..Answer::default() }
-}
-
-fn unknown(summary: String, next: String) -> Answer {
-    Answer { verdict: Verdict::Unknown, summary, next, ..Answer::default() }
-}
-
-impl Answer {
-    fn with(mut self, evidence: impl IntoIterator<Item = String>) -> Self {
-        self.evidence.extend(evidence);
-        self
-    }
-
-    fn kind(&self) -> Option<Kind> {
-        self.cause.as_ref().map(|cause| cause.kind)
     }
 }

@@ -3,6 +3,7 @@
 use super::links::Link;
 use super::{Search, found, place, unknown, who};
 use crate::answer::{Answer, Cause, Kind, Verdict};
+use crate::checks::START;
 use crate::course::{SLICE, Scope, age};
 use crate::episodes::Symptom;
 use crate::facts::{Container, Pod, TargetKind};
@@ -14,8 +15,6 @@ use skep_views::Event;
 
 /// Seconds by which the time of a pod's state may lie outside the window that it explains.
 const TOLERANCE: f64 = 30.0;
-/// Seconds after which a new pod should be ready.
-const START: f64 = 120.0;
 /// The kinds of faults. One that comes first may cause those that follow.
 const ORDER: [Kind; 8] = [
     Kind::Node,

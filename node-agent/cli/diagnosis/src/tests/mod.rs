@@ -1,6 +1,7 @@
 //! Incidents at random places and times in a simulated shop.
 
 mod misleading;
+mod objects;
 mod shop;
 
 use crate::{Answer, Cause, Facts, Kind, Target, TargetKind, Verdict, diagnose, wanted};

@@ -1,24 +1,21 @@
 //! Reads what a diagnosis needs: first about the target, then about the dependencies that this reveals.
 
+use super::objects;
 use crate::agents::{self, HOUR};
-use crate::{network, trace};
+use crate::network;
 use anyhow::{Result, bail};
 use futures::StreamExt as _;
 use futures::future::{join, join_all};
 use jiff::Timestamp;
-use skep_client::{Client as _, ClientExt as _, Collection, HttpClient, ListOptions};
+use skep_client::{Client as _, Collection, HttpClient, ListOptions};
 use skep_diagnosis::{Facts, MissingFacts, Namespace, Node, Target, TargetKind, wanted};
 use skep_object::{Object, Status};
-use skep_reports::ServiceName;
-use skep_views::ingress::{Ingress, IngressSpec};
-use skep_views::{NodeDetails, Text, View as _};
-use std::collections::BTreeSet;
-use std::sync::Arc;
+use skep_views::{NodeDetails, View as _};
 use std::time::Duration;
 use tokio::time::timeout;
 
 /// Time limit for the answer of an agent. That of a lost node never comes.
-const TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
 /// The same for the second attempt, if a late node seems to be only busy.
 const PATIENCE: Duration = Duration::from_secs(20);
 /// The seconds of the shortest interval that the nodes are asked for.
@@ -29,42 +26,16 @@ const FEW_NODES: usize = 16;
 const NODES: usize = 64;
 const NAMESPACES: usize = 24;
 const ROUNDS: usize = 8;
-/// Maximum number of hosts whose certificates are checked.
-const HOSTS: usize = 4;
 /// Number of objects in a page of a list, and maximum number of pages.
 const PAGE: usize = 500;
 const PAGES: usize = 40;
 /// The ClusterRoles that allow the requests about nodes, and those about a namespace.
 const NODE_ROLE: &str = "skep:traffic-viewer";
-const NAMESPACE_ROLE: &str = "view";
-
-skep_views::views! {
-    struct HttpRoute: View {
-        rules: Box<[RouteRule]> = "spec" / "rules",
-    }
-
-    struct RouteRule {
-        backends: Box<[RouteBackend]> = "backendRefs",
-    }
-
-    struct RouteBackend {
-        kind: Option<Text> = "kind",
-        namespace: Option<Text> = "namespace",
-        name: Text = "name",
-    }
-}
+pub(super) const NAMESPACE_ROLE: &str = "view";
 
 pub(super) async fn gather(client: &HttpClient, target: &Target) -> Result<Facts> {
     let mut facts = Facts::default();
-    match route(client, target).await? {
-        Some(object) if target.kind == TargetKind::Ingress => {
-            let ingress = Ingress::decode(&object);
-            facts.backends = ingress_services(&ingress.spec, &target.namespace);
-            check_certificates(client, &ingress, &mut facts).await;
-        }
-        Some(object) => facts.backends = route_services(&HttpRoute::decode(&object), &target.namespace),
-        None => {}
-    }
+    objects::read(client, target, &mut facts).await?;
     facts.now = Timestamp::now();
     let add = |node: &Object| {
         drop(facts.nodes.insert(node.meta().name.to_string(), Node::read(&NodeDetails::decode(node))))
@@ -72,7 +43,18 @@ pub(super) async fn gather(client: &HttpClient, target: &Target) -> Result<Facts
     if let Err(status) = list(client, &Collection::core("nodes"), "", add).await {
         facts.unseen.push(missing("The nodes and their traffic", &status, NODE_ROLE));
     }
-    in_rounds(&mut facts, target, async |next, facts| read(client, next, TIMEOUT, facts).await).await;
+    match target.kind {
+        TargetKind::Gateway => {}
+        TargetKind::Node => {
+            // The others tell whether they reach it.
+            let others = facts.nodes.keys().filter(|name| **name != target.name).take(FEW_NODES - 1);
+            let nodes = others.chain([&target.name]).cloned().collect();
+            read(client, MissingFacts { nodes, ..MissingFacts::default() }, TIMEOUT, &mut facts).await;
+        }
+        _ => {
+            in_rounds(&mut facts, target, async |next, facts| read(client, next, TIMEOUT, facts).await).await
+        }
+    }
     add_exclusions(client, &mut facts).await;
     let alive = || facts.nodes.iter().filter(|(_, node)| node.history.is_some() && !node.is_lost());
     if alive().any(|(_, node)| node.is_late) {
@@ -80,6 +62,9 @@ pub(super) async fn gather(client: &HttpClient, target: &Target) -> Result<Facts
         let nodes = alive().map(|(name, _)| name.clone()).collect();
         read(client, MissingFacts { nodes, ..MissingFacts::default() }, PATIENCE, &mut facts).await;
         add_exclusions(client, &mut facts).await;
+    }
+    if target.kind == TargetKind::Node {
+        objects::read_problems(client, &target.name, &mut facts).await;
     }
     if !facts.may_have(target) {
         bail!("namespace {} has no {target}; set another namespace with -n", target.namespace);
@@ -181,7 +166,7 @@ async fn namespace(client: &HttpClient, name: String) -> (String, Namespace, Opt
     (name, namespace, failure.map(|status| missing(&what, &status, NAMESPACE_ROLE)))
 }
 
-fn missing(what: &str, status: &Status, role: &str) -> String {
+pub(super) fn missing(what: &str, status: &Status, role: &str) -> String {
     match status.code {
         403 => format!("{what}: reading them needs the ClusterRole {role}."),
         _ => format!("{what}: {}.", status.message),
@@ -189,7 +174,7 @@ fn missing(what: &str, status: &Status, role: &str) -> String {
 }
 
 /// Passes each object to `add`. Only one page is in memory.
-async fn list(
+pub(super) async fn list(
     client: &HttpClient,
     collection: &Collection,
     fields: &str,
@@ -205,58 +190,6 @@ async fn list(
         }
     }
     Err(Status::bad_request(format!("there are more than {}", PAGE * PAGES)))
-}
-
-/// The collection of a target that leads to Services.
-fn routes(kind: TargetKind) -> Option<Collection> {
-    match kind {
-        TargetKind::Ingress => Some(Collection::of("networking.k8s.io", "v1", "ingresses")),
-        TargetKind::HttpRoute => Some(Collection::of("gateway.networking.k8s.io", "v1", "httproutes")),
-        TargetKind::Pod | TargetKind::Service | TargetKind::Workload => None,
-    }
-}
-
-/// The object of an Ingress or route, and none for other targets.
-async fn route(client: &HttpClient, target: &Target) -> Result<Option<Arc<Object>>> {
-    let Some(collection) = routes(target.kind) else { return Ok(None) };
-    match client.find(&collection.item(&target.namespace, &target.name)).await {
-        Ok(Some(route)) => Ok(Some(route)),
-        Ok(None) => bail!("namespace {} has no {target}; set another namespace with -n", target.namespace),
-        Err(status) => {
-            bail!("cannot read {target}: {}; ask about one of its Services instead", status.message)
-        }
-    }
-}
-
-/// Asks the gateway for the certificates of an Ingress' first hosts.
-async fn check_certificates(client: &HttpClient, ingress: &Ingress, facts: &mut Facts) {
-    let Some(address) = ingress.addresses.first().and_then(|one| one.ip.parse().ok()) else { return };
-    let hosts = ingress.spec.tls.iter().flat_map(|tls| &tls.hosts).map(Text::as_str);
-    let check =
-        |host| async move { (host, timeout(TIMEOUT, trace::certificate_fault(client, host, address)).await) };
-    let checks = Vec::from_iter(hosts.filter(|host| !host.starts_with('*')).take(HOSTS).map(check));
-    for (host, result) in join_all(checks).await {
-        match result {
-            Ok(Ok(None)) => {}
-            Ok(Ok(Some(fault))) => _ = facts.bad_certificate.get_or_insert((host.to_owned(), fault + ".")),
-            _ => facts.unseen.push(format!("The certificate of {host}; `kubectl skep trace` says why.")),
-        }
-    }
-}
-
-fn ingress_services(spec: &IngressSpec, namespace: &str) -> BTreeSet<ServiceName> {
-    let backends = spec.rules.iter().flat_map(|rule| &rule.paths).map(|path| &path.backend);
-    let services = backends.chain(&spec.default_backend).filter_map(|backend| backend.service.as_ref());
-    services.map(|one| ServiceName { namespace: namespace.to_owned(), name: one.name.to_string() }).collect()
-}
-
-fn route_services(route: &HttpRoute, namespace: &str) -> BTreeSet<ServiceName> {
-    let backends = route.rules.iter().flat_map(|rule| &rule.backends);
-    let name = |one: &RouteBackend| ServiceName {
-        namespace: one.namespace.as_deref().unwrap_or(namespace).to_owned(),
-        name: one.name.to_string(),
-    };
-    backends.filter(|one| one.kind.as_ref().is_none_or(|kind| kind == "Service")).map(name).collect()
 }
 
 #[cfg(test)]
@@ -296,11 +229,10 @@ mod tests {
     fn the_roles_that_answers_name_allow_all_requests() {
         let lists = namespace_lists().map(|(collection, _)| ("list", collection));
         // The placement of a pod needs the right to get it.
-        let gets = routes(TargetKind::Ingress)
-            .into_iter()
-            .chain([Collection::core("pods")])
-            .map(|collection| ("get", collection));
-        for (verb, collection) in gets.chain(lists) {
+        let gets = [objects::ingresses(), Collection::core("pods"), Collection::core("configmaps")];
+        let gets = gets.into_iter().map(|collection| ("get", collection));
+        let of_workloads = objects::OF_WORKLOADS.map(|(_, collection)| ("list", collection));
+        for (verb, collection) in gets.chain(lists).chain(of_workloads) {
             assert!(allows(NAMESPACE_ROLE, verb, &collection), "{verb} {}", collection.resource);
             assert!(!allows(NODE_ROLE, verb, &collection), "{verb} {}", collection.resource);
         }
@@ -375,21 +307,5 @@ mod tests {
         ] {
             assert!(words.contains(&gap), "{gap} is not in\n{text}");
         }
-    }
-
-    #[test]
-    fn ingresses_and_routes_lead_to_their_services() {
-        let names = |all: BTreeSet<ServiceName>| {
-            Vec::from_iter(all.into_iter().map(|one| one.namespace + "/" + &one.name))
-        };
-        let paths =
-            json!([{"backend": {"service": {"name": "a"}}}, {"backend": {"resource": {"name": "x"}}}]);
-        let ingress =
-            json!({"defaultBackend": {"service": {"name": "b"}}, "rules": [{"http": {"paths": paths}}]});
-        assert_eq!(names(ingress_services(&IngressSpec::from_tree(&ingress), "d")), ["d/a", "d/b"]);
-        let references =
-            json!([{"name": "a", "namespace": "e", "kind": "Service"}, {"name": "x", "kind": "Other"}]);
-        let route = HttpRoute::from_tree(&json!({"spec": {"rules": [{"backendRefs": references}]}}));
-        assert_eq!(names(route_services(&route, "d")), ["e/a"]);
     }
 }

@@ -1,6 +1,7 @@
 //! `kubectl skep why`: the cause of an incident, or why a pod waits for a node.
 
 mod facts;
+mod objects;
 mod placement;
 
 use crate::agents::HOUR;
@@ -17,7 +18,7 @@ use skep_object::names::dns1123_subdomain;
 use std::time::Duration;
 
 /// The kinds with kubectl's short names for them. Plurals are accepted, too.
-const KINDS: [(TargetKind, &[&str]); 5] = [
+const KINDS: [(TargetKind, &[&str]); 7] = [
     (TargetKind::Pod, &["pod", "po"]),
     (TargetKind::Service, &["service", "svc"]),
     (
@@ -37,13 +38,15 @@ const KINDS: [(TargetKind, &[&str]); 5] = [
     ),
     (TargetKind::Ingress, &["ingress", "ingresses", "ing"]),
     (TargetKind::HttpRoute, &["httproute"]),
+    (TargetKind::Gateway, &["gateway", "gtw"]),
+    (TargetKind::Node, &["node", "no"]),
 ];
 
 /// Arguments of the command.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
-    /// What to explain: service/NAME, deployment/NAME, statefulset/NAME, daemonset/NAME, workload/NAME, ingress/NAME, httproute/NAME or
-    /// pod/NAME. A name alone is that of a pod.
+    /// What to explain: service/NAME, deployment/NAME, statefulset/NAME, daemonset/NAME, job/NAME, cronjob/NAME, workload/NAME,
+    /// ingress/NAME, httproute/NAME, gateway/NAME, node/NAME or pod/NAME. A name alone is that of a pod.
     #[arg(value_name = "KIND/NAME", value_parser = object)]
     object: (TargetKind, String),
     /// Also explain an incident that has ended within this time, such as 30m; at most 1h. Default: 5m.
@@ -68,7 +71,7 @@ pub(crate) fn object(text: &str) -> Result<(TargetKind, String), &'static str> {
     let known = known.filter(|_| dns1123_subdomain(name, false).is_empty());
     known
         .map(|(kind, _)| (*kind, name.to_owned()))
-        .ok_or("write service/NAME, deployment/NAME, ingress/NAME or pod/NAME, and set the namespace with -n")
+        .ok_or("write service/NAME, deployment/NAME, ingress/NAME, node/NAME or pod/NAME, and set the namespace with -n")
 }
 
 /// Parses a time for which the nodes have figures.
@@ -83,7 +86,10 @@ pub(crate) async fn incident(
     target: &Target,
     since: Option<Duration>,
 ) -> Result<Answer> {
-    Ok(diagnose(&facts::gather(client, target).await?, target, since))
+    let mut facts = facts::gather(client, target).await?;
+    let answer = diagnose(&facts, target, since);
+    let has_changes = objects::read_changes(client, &answer, &mut facts).await;
+    Ok(if has_changes { diagnose(&facts, target, since) } else { answer })
 }
 
 /// Prints the answer.
