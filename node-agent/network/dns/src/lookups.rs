@@ -207,7 +207,11 @@ impl Lookups {
             lookup.code = Some(*code);
         }
         let is_last = matches!(lookup.stems[..], [(_, Suffix::None)]);
-        if is_last {
+        // The zone has denied a name of its own, so the domains that may follow need not be awaited.
+        let is_denied = lookup.began_without_suffix
+            && matches!(lookup.stems[..], [(_, Suffix::Zone)])
+            && lookup.first.ends_with(zone);
+        if is_last || is_denied {
             verdicts.extend(lookup.end());
         }
         // Most resolvers go on after a name that exists without such a record.
@@ -303,6 +307,20 @@ mod tests {
             }
         }
         assert_eq!(failures(&tried("shop"), RecordType::A, NXDomain), ["shop NXDOMAIN"], "a namespace");
+    }
+
+    #[test]
+    fn a_full_name_of_the_zone_fails_without_a_wait_for_other_domains() {
+        let name = "db-2.db.shop.svc.cluster.local";
+        let names = [&[format!("{name}.")], &tried(name)[..4]].concat();
+        assert_eq!(failures(&names, RecordType::A, ServFail), [format!("{name} NXDOMAIN")]);
+        let mut lookups = Lookups::default();
+        let verdicts = names[..4].iter().flat_map(|name| {
+            let attempt =
+                Attempt { exchange: &exchange(name, NXDomain), has_records: false, misses_service: false };
+            lookups.add(&attempt, "cluster.local.", Timestamp::UNIX_EPOCH)
+        });
+        assert!(matches!(verdicts.last(), Some(Verdict::Failed(..))));
     }
 
     #[test]
