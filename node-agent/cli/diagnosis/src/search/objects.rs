@@ -3,6 +3,8 @@
 use super::Search;
 use crate::answer::{Answer, Cause, Kind, Verdict};
 use crate::checks;
+use crate::course::age;
+use crate::episodes::Episode;
 use crate::facts::{Pod, TargetKind};
 use crate::objects::Reported;
 use crate::traffic::Party;
@@ -38,7 +40,7 @@ impl<'a> Search<'a> {
         own.chain(all().filter(is_run).max_by_key(|job| job.meta.creation_timestamp)).collect()
     }
 
-    /// What an object reports becomes the answer if no request suffers. Otherwise it may have nothing to do with the symptom, and is
+    /// What an object reports becomes the answer if no request has suffered. Otherwise it may have nothing to do with the symptom, and is
     /// only evidence.
     pub(super) fn with_objects(&self, answer: Answer) -> Answer {
         let pods = Vec::from_iter(self.front.parties.iter().flat_map(|party| self.pods(party)));
@@ -47,7 +49,8 @@ impl<'a> Search<'a> {
             let is_idle = answer.verdict == Verdict::Unknown && !pods.iter().any(|pod| pod.is_live());
             return self.completion(&objects).filter(|_| is_idle).unwrap_or(answer);
         };
-        let suffers = || self.requests().iter().flat_map(|of| &of.episodes).any(|episode| !episode.is_over);
+        let is_asked_about = |episode: &Episode| episode.slices.start < self.scope.window.end;
+        let suffers = || self.requests().iter().flat_map(|of| &of.episodes).any(is_asked_about);
         // The gateway answers for a route that it has refused.
         let is_route =
             |cause: &Cause| ["HTTPRoute/", "Gateway/"].iter().any(|kind| cause.object.starts_with(kind));
@@ -94,7 +97,7 @@ impl<'a> Search<'a> {
         let Some(Cause { kind, namespace, workload, .. }) = answer.cause.clone() else { return answer };
         let party = Party::Workload(namespace.clone(), workload.clone());
         let episodes = self.requests().into_iter().flat_map(|of| of.episodes);
-        let onset = episodes.map(|episode| crate::course::age(episode.slices.end)).min_by(f64::total_cmp);
+        let onset = episodes.map(|episode| age(episode.slices.end)).min_by(f64::total_cmp);
         let rollout = self.rollout(&party).filter(|_| kind == Kind::Rollout);
         // Without requests, the trouble began when the first pod went down.
         let down = self.pods(&party).into_iter().filter(|pod| pod.is_live() && !pod.is_ready);
