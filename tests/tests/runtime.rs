@@ -254,7 +254,7 @@ fn run_jobs(
 }
 
 /// Two containers print and exit between a kill of containerd and its next start. The task of one is gone by then, as it is if
-/// containerd is killed while it handles an exit.
+/// containerd is killed while it handles an exit. Their cached results of CNI plugins are empty, as after a kill during a write.
 fn end_while_containerd_is_down(cluster: &TestCluster) -> Result<()> {
     let (folder, line) = (cluster.config.dir.join("signals"), "last words\n");
     fs::create_dir(&folder)?;
@@ -272,6 +272,10 @@ fn end_while_containerd_is_down(cluster: &TestCluster) -> Result<()> {
     cluster.kill("containerd")?;
     fs::write(folder.join("go"), "")?;
     let state = daemons::paths(&cluster.config, cluster.node(1)?).containerd_state;
+    for sandbox in kernel::subdirectories(&state.join("io.containerd.grpc.v1.cri/sandboxes")) {
+        let result = format!("/var/lib/cni/results/skep-{}-eth0", sandbox.file_name().unwrap_or_default().display());
+        fs::File::options().write(true).truncate(true).open(result)?;
+    }
     cluster.wait("the records of both exits", || {
         let containers = kernel::subdirectories(&state.join("io.containerd.grpc.v1.cri/containers"));
         containers.iter().filter(|container| container.join("skep-exit").exists()).count() == 2

@@ -1,5 +1,6 @@
 //! Client of the container runtime interface (CRI), and conversion of its results.
 
+mod cni_cache;
 pub mod containerd_task;
 mod create;
 mod lost_exits;
@@ -346,8 +347,14 @@ impl Runtime {
 
     /// Stops a sandbox and removes its network.
     pub async fn stop_sandbox(&self, id: &str) -> Result<()> {
-        let r = cri::StopPodSandboxRequest { pod_sandbox_id: id.into() };
-        ignore_missing(call!(self.rt, stop_pod_sandbox, "StopPodSandbox", SANDBOX, r).map(|_| ()))
+        let stop = || async {
+            let r = cri::StopPodSandboxRequest { pod_sandbox_id: id.into() };
+            ignore_missing(call!(self.rt, stop_pod_sandbox, "StopPodSandbox", SANDBOX, r).map(|_| ()))
+        };
+        match stop().await {
+            Err(error) if error.code == Code::Unknown && cni_cache::remove_damaged(id) => stop().await,
+            done => done,
+        }
     }
 
     /// Removes a sandbox and its containers.
