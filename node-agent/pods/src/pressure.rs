@@ -10,6 +10,7 @@ use skep_pods_lifecycle::pod::admit::{Rejection, is_critical};
 use skep_pods_lifecycle::pod::resources::{Qos, qos};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use tokio::sync::Notify;
 
 /// Reason in the status of an evicted pod, of the event about it, and in the status of a pod that is not admitted under
 /// pressure.
@@ -17,7 +18,7 @@ pub const EVICTED: &str = "Evicted";
 
 /// Conditions of the node, and the number of evicted pods; clones share them.
 #[derive(Debug, Clone, Default)]
-pub struct NodePressure(Arc<Mutex<Report>>);
+pub struct NodePressure(Arc<Mutex<Report>>, Arc<Notify>);
 
 #[derive(Debug, Default)]
 struct Report {
@@ -34,7 +35,14 @@ impl NodePressure {
     }
 
     pub(crate) fn set(&self, conditions: BTreeSet<Condition>) {
-        self.0.lock().conditions = conditions;
+        if std::mem::replace(&mut self.0.lock().conditions, conditions.clone()) != conditions {
+            self.1.notify_one();
+        }
+    }
+
+    /// Waits until the conditions have changed. Only the task that writes the node's status may call this.
+    pub(crate) async fn changed(&self) {
+        self.1.notified().await;
     }
 
     /// A shortage that evictions cannot end.

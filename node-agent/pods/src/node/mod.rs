@@ -428,6 +428,7 @@ impl NodeObject {
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
                 () = self.assignments.resources_changed() => {}
+                () = self.pressure.changed() => {}
                 () = unreachable.notified() => {}
                 Ok(()) = shutdown.changed() => {}
             }
