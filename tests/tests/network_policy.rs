@@ -231,6 +231,7 @@ fn refused_packets_are_shown(scene: &Scene<'_>) -> Result<()> {
         event["client"]["pod"] == "far"
             && event["reason"] == "policy"
             && event["policies"] == json!(["default/web"])
+            && event["direction"] == "ingress"
     });
     flows.kill()?;
     flows.wait()?;

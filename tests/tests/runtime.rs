@@ -273,7 +273,8 @@ fn end_while_containerd_is_down(cluster: &TestCluster) -> Result<()> {
     fs::write(folder.join("go"), "")?;
     let state = daemons::paths(&cluster.config, cluster.node(1)?).containerd_state;
     for sandbox in kernel::subdirectories(&state.join("io.containerd.grpc.v1.cri/sandboxes")) {
-        let result = format!("/var/lib/cni/results/skep-{}-eth0", sandbox.file_name().unwrap_or_default().display());
+        let result =
+            format!("/var/lib/cni/results/skep-{}-eth0", sandbox.file_name().unwrap_or_default().display());
         fs::File::options().write(true).truncate(true).open(result)?;
     }
     cluster.wait("the records of both exits", || {

@@ -172,7 +172,9 @@ impl Agent {
             node: flags.node_name.clone(),
             pods: pod_cidrs.clone(),
             dns: flags.dns_http_address,
-            policies: Box::new(move |ifindex, direction| of_pods.isolating(ifindex, direction)),
+            policies: Box::new(move |interface, direction, connection| {
+                of_pods.refusal(interface, direction, connection)
+            }),
             requests: Arc::new(requests.clone()),
             data_dir: flags.data_dir.clone(),
             gateways: gateway::among(informers.pods.clone()),

@@ -19,8 +19,8 @@ pub(crate) enum Decision {
     Allow(Vec<String>),
     /// These NetworkPolicies apply to the pod, and none of them allows it.
     Deny(Vec<String>),
-    /// This ClusterNetworkPolicy denies it.
-    Forbid(String),
+    /// A ClusterNetworkPolicy with this name denies it, by the rule with this name or else this number, which begins at 1.
+    Forbid { policy: String, rule: String },
 }
 
 impl Policies {
@@ -98,7 +98,7 @@ impl Question<'_> {
         for policy in of_tier(policies, ClusterTier::Admin) {
             considered.push(policy.clone());
             if self.ruling(&[], &considered) == Ruling::Deny {
-                return Some(Decision::Forbid(name("ClusterNetworkPolicy", policy)));
+                return Some(self.forbidden(&considered[..considered.len() - 1], policy));
             }
             if self.ruling(std::slice::from_ref(&deny_all), &considered) == Ruling::Allow {
                 return Some(Decision::Allow(vec![name("ClusterNetworkPolicy", policy)]));
@@ -130,10 +130,25 @@ impl Question<'_> {
         for policy in of_tier(policies, ClusterTier::Baseline) {
             considered.push(policy.clone());
             if self.ruling(&[], &considered) == Ruling::Deny {
-                return Some(Decision::Forbid(name("ClusterNetworkPolicy", policy)));
+                return Some(self.forbidden(&considered[..considered.len() - 1], policy));
             }
         }
         None
+    }
+
+    /// The decision of a policy that denies the connection after `earlier` ones: the first rule that does so.
+    fn forbidden(&self, earlier: &[Arc<Object>], policy: &Object) -> Decision {
+        let (mut tree, field) = (policy.value(), self.connection.direction.name());
+        let rules = tree["spec"][field].as_array().cloned().unwrap_or_default();
+        let allows_so_far = |last: &usize| {
+            tree["spec"][field] = rules[..=*last].into();
+            let shortened = Object::from_value(tree.clone(), 0, &[]).ok().map(Arc::new);
+            self.ruling(&[], &[earlier, shortened.as_slice()].concat()) != Ruling::Deny
+        };
+        let index = Vec::from_iter(0..rules.len()).partition_point(allows_so_far);
+        let rule = rules.get(index).and_then(|rule| rule["name"].as_str()).filter(|name| !name.is_empty());
+        let rule = rule.map_or_else(|| (index + 1).to_string(), str::to_owned);
+        Decision::Forbid { policy: policy.meta().name.to_string(), rule }
     }
 }
 
@@ -242,8 +257,28 @@ mod tests {
     }
 
     #[test]
+    fn the_first_rule_that_denies_is_named() {
+        let rule = |name: &str, action: &str, port: u16| {
+            let protocols = json!([{"tcp": {"destinationPort": {"number": port}}}]);
+            json!({"name": name, "action": action, "from": [{"namespaces": {}}], "protocols": protocols})
+        };
+        for (name, expected) in [("no-web", "no-web"), ("", "3")] {
+            let rules = [
+                rule("a", "Deny", 22),
+                rule("b", "Accept", 443),
+                rule(name, "Deny", 80),
+                rule("d", "Deny", 80),
+            ];
+            let spec =
+                json!({"tier": "Admin", "priority": 1, "subject": {"namespaces": {}}, "ingress": rules});
+            let found = decision(vec![from("client")], vec![object("ClusterNetworkPolicy", "guard", spec)]);
+            assert_eq!(found, Decision::Forbid { policy: "guard".into(), rule: expected.into() });
+        }
+    }
+
+    #[test]
     fn cluster_policies_decide_before_and_after_network_policies() {
-        let forbidden = |name: &str| Decision::Forbid(format!("ClusterNetworkPolicy {name}"));
+        let forbidden = |name: &str| Decision::Forbid { policy: name.into(), rule: "1".into() };
         let allow = cluster_wide("allow", "Admin", 5, "Accept");
         let deny = cluster_wide("deny", "Admin", 9, "Deny");
         let pass = cluster_wide("pass", "Admin", 1, "Pass");

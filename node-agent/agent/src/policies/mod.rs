@@ -10,6 +10,7 @@ mod enforce;
 mod follow;
 mod objects;
 mod pods;
+mod refusals;
 mod resolve;
 mod state;
 #[cfg(test)]
@@ -59,6 +60,7 @@ struct Shared {
     enforced: watch::Sender<Enforced>,
     /// For Events of policies for which the node has no room.
     events: Option<Recorder>,
+    refusals: Mutex<refusals::Recent>,
 }
 
 impl Default for Shared {
@@ -72,6 +74,7 @@ impl Default for Shared {
             watched: watch::channel(DomainWatch::default()).0,
             enforced: watch::channel(Enforced::default()).0,
             events: None,
+            refusals: Mutex::default(),
         }
     }
 }
@@ -110,7 +113,7 @@ impl Policies {
     }
 
     /// The policies that isolate the pod with this interface in a direction, as `NAMESPACE/NAME`; none if they are not known.
-    pub(crate) fn isolating(&self, ifindex: u32, direction: Direction) -> Vec<String> {
+    fn isolating(&self, ifindex: u32, direction: Direction) -> Vec<String> {
         let state = self.0.state.lock();
         let Some([ingress, egress]) = state.of_pods.get(&ifindex) else { return Vec::new() };
         if direction == Direction::Ingress { ingress } else { egress }

@@ -60,8 +60,8 @@ pub(super) fn explain(
         (Ruling::Open | Ruling::Allow, Ok(Decision::Deny(names))) => {
             late(subject, "allows", &listed(names, "do not allow it", "does not allow it"))
         }
-        (Ruling::Open | Ruling::Allow, Ok(Decision::Forbid(name))) => {
-            late(subject, "allows", &format!("{name} denies it"))
+        (Ruling::Open | Ruling::Allow, Ok(Decision::Forbid { policy, .. })) => {
+            late(subject, "allows", &format!("ClusterNetworkPolicy {policy} denies it"))
         }
         (Ruling::Allow, Ok(Decision::Allow(names))) => {
             TraceStep::pass(stage, listed(names, "allow it", "allows it"))
@@ -77,12 +77,12 @@ pub(super) fn explain(
             ),
             format!(
                 "allow it with an {} rule in one of these policies, or in another one",
-                direction(subject)
+                subject.connection.direction.name()
             ),
         ),
-        (Ruling::Deny, Ok(Decision::Forbid(name))) => TraceStep::fail(
+        (Ruling::Deny, Ok(Decision::Forbid { policy, rule })) => TraceStep::fail(
             stage,
-            format!("{name} denies {}", subject.described()),
+            format!("ClusterNetworkPolicy {policy} denies {} by its rule {rule}", subject.described()),
             "change that policy; a NetworkPolicy can only override it if its tier is Baseline",
         ),
         (Ruling::Deny, Ok(Decision::Open)) => {
@@ -96,16 +96,9 @@ pub(super) fn explain(
             format!("the network policies of pod {pod} do not allow {}", subject.described()),
             format!(
                 "allow it with an {} rule; the names of the policies are missing: {why}",
-                direction(subject)
+                subject.connection.direction.name()
             ),
         ),
-    }
-}
-
-fn direction(subject: &Subject<'_>) -> &'static str {
-    match subject.connection.direction {
-        Direction::Egress => "egress",
-        Direction::Ingress => "ingress",
     }
 }
 
@@ -180,7 +173,7 @@ mod tests {
     fn changes_that_the_node_has_not_applied_are_shown() {
         let subject = subject(Direction::Egress);
         let allowed = Ok(Decision::Allow(names(&["NetworkPolicy default/a"])));
-        let forbidden = Ok(Decision::Forbid("ClusterNetworkPolicy b".into()));
+        let forbidden = Ok(Decision::Forbid { policy: "b".into(), rule: "1".into() });
         for (ruling, decision, outcome) in [
             (Ruling::Allow, &allowed, TraceOutcome::Pass),
             (Ruling::Deny, &allowed, TraceOutcome::Fail),

@@ -284,9 +284,15 @@ pub struct FlowEvent {
     /// closed by a reset or a timeout.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub reason: String,
-    /// The network policies because of which it was dropped, as `namespace/name`.
+    /// The ClusterNetworkPolicy that has dropped it, or the NetworkPolicies of which none allows it, as `namespace/name`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub policies: Vec<String>,
+    /// The name of that ClusterNetworkPolicy's rule, or else its number.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub rule: String,
+    /// `ingress` if the server's policies have dropped it, and `egress` for the client's.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub direction: String,
     /// Bytes that the client sent.
     pub sent_bytes: u64,
     /// Bytes that the server sent.
@@ -308,6 +314,16 @@ pub struct FlowEvent {
 }
 
 impl FlowEvent {
+    /// The direction and the rule of a drop by a policy, such as `egress, rule no-db`.
+    #[must_use]
+    pub fn place_of_drop(&self) -> Option<String> {
+        match (self.direction.as_str(), self.rule.as_str()) {
+            ("", _) => None,
+            (direction, "") => Some(direction.to_owned()),
+            (direction, rule) => Some(format!("{direction}, rule {rule}")),
+        }
+    }
+
     /// An event for this number of others, which are missing.
     #[must_use]
     pub fn omission(at: String, omitted: u64) -> Self {

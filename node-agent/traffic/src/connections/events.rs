@@ -4,7 +4,8 @@ use super::flows::FlowKind;
 use super::names::Names;
 use jiff::Timestamp;
 use skep_abi::{DropReason, Event, EventKind, proto};
-use skep_dataplane::trace::Direction;
+use skep_dataplane::Protocol;
+use skep_dataplane::trace::{Direction, PodConnection};
 use skep_reports::FlowEvent;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -40,6 +41,14 @@ impl Clocks {
 /// The direction of the connection that a dropped packet belongs to, seen from the pod with these addresses, whose policies forbid it.
 pub(super) fn direction(record: &Event, pod: &[IpAddr]) -> Direction {
     if pod.contains(&IpAddr::from(record.edge.client)) { Direction::Egress } else { Direction::Ingress }
+}
+
+/// The connection of a dropped packet, if its protocol has ports.
+pub(super) fn connection(record: &Event, direction: Direction) -> Option<PodConnection> {
+    let (client, server) = (record.edge.client.into(), record.edge.server.into());
+    let (pod, peer) = if direction == Direction::Egress { (client, server) } else { (server, client) };
+    let protocol = Protocol::from_api(Some(&protocol(record.edge.proto)))?;
+    Some(PodConnection { pod, peer, port: u16::from_be(record.edge.port), protocol, direction })
 }
 
 /// What a record is about.

@@ -67,7 +67,7 @@ impl History {
         }
         let FlowEvent { kind, reason, policies, query, server, server_port, service, protocol, .. } = event;
         let was_repeated = kind == "failed" && event.retransmitted > 0;
-        let what = (kind, reason, was_repeated, policies, query);
+        let what = (kind, reason, was_repeated, policies, &event.rule, query);
         let identity = self.hasher.hash_one((what, &event.client, server, server_port, service, protocol));
         let entries = self.entries.entry(client).or_default();
         let known = entries.iter_mut().rfind(|entry| entry.identity == identity);

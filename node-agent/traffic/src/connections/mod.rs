@@ -52,7 +52,8 @@ use skep_agent_common::tasks;
 use skep_client::Informer;
 use skep_client::PodCidrs;
 use skep_dataplane::Dataplane;
-use skep_dataplane::trace::Direction;
+use skep_dataplane::PodAttachment;
+use skep_dataplane::trace::{Direction, PodConnection};
 use skep_metrics::Exposition;
 use skep_reports::{DnsReport, FlowEvent, OutsideName, Peer, SeenTraffic, ServiceName, TrafficReport};
 use source::ConnectionSource;
@@ -74,8 +75,17 @@ const ADOPTION: Duration = Duration::from_secs(10);
 /// Pause after a failure to read records, with listeners and without.
 const RETRY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 
-/// Returns the network policies that isolate the pod with an interface in a direction, as `namespace/name`.
-pub type PolicyNames = Box<dyn Fn(u32, Direction) -> Vec<String> + Send + Sync>;
+/// The fields of a [`FlowEvent`](skep_reports::FlowEvent) that say what has dropped a packet.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Refusal {
+    /// Empty if they are not known.
+    pub policies: Vec<String>,
+    /// Only for a ClusterNetworkPolicy.
+    pub rule: String,
+}
+
+/// Tells what has dropped a packet of the pod with an interface. Only protocols with ports have a connection.
+pub type PolicyNames = Box<dyn Fn(&PodAttachment, Direction, Option<PodConnection>) -> Refusal + Send + Sync>;
 
 /// What is known of the requests to this node's pods. Times are those of the programs' clock.
 pub trait RequestSource: Send + Sync {

@@ -1,6 +1,7 @@
 //! Reads the records of the eBPF programs in batches, and adds what is not in them. The programs write failures and drops always, and
 //! all other records while somebody listens.
 
+use super::Refusal;
 use super::events::{self, Clocks};
 use super::flows::FlowKind;
 use super::source::{ConnectionSource, EventReader};
@@ -9,10 +10,10 @@ use anyhow::Context;
 use parking_lot::Mutex;
 use skep_abi::{DropReason, Event};
 use skep_agent_common::tasks;
+use skep_dataplane::PodAttachment;
 use skep_reports::{FlowEvent, ServiceName};
 use std::collections::HashMap;
 use std::convert::Infallible;
-use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -52,8 +53,8 @@ struct RecordConverter {
     shared: Arc<Shared>,
     /// By number, for one batch.
     services: HashMap<u32, ServiceName>,
-    /// Addresses of the pods of this node by interface, and when they were listed.
-    interfaces: (HashMap<u32, Vec<IpAddr>>, Option<Instant>),
+    /// The interfaces of this node's pods by their index, and when they were listed.
+    interfaces: (HashMap<u32, PodAttachment>, Option<Instant>),
 }
 
 impl RecordConverter {
@@ -96,9 +97,13 @@ impl RecordConverter {
         if let Some(service) = self.service(record.edge.service) {
             event.service = Some(service);
         }
-        if record.reason == DropReason::Policy as u8 {
-            let direction = events::direction(record, self.addresses(record.ifindex));
-            event.policies = (self.shared.policies)(record.ifindex, direction);
+        if record.reason == DropReason::Policy as u8
+            && let Some(interface) = self.interface(record.ifindex).cloned()
+        {
+            let direction = events::direction(record, &interface.addresses);
+            Refusal { policies: event.policies, rule: event.rule } =
+                (self.shared.policies)(&interface, direction, events::connection(record, direction));
+            direction.name().clone_into(&mut event.direction);
         }
         Some(event)
     }
@@ -115,15 +120,15 @@ impl RecordConverter {
         Some(name)
     }
 
-    /// Addresses of the pod with this interface; none if it has just gone.
-    fn addresses(&mut self, ifindex: u32) -> &[IpAddr] {
+    /// None if its pod has just gone.
+    fn interface(&mut self, ifindex: u32) -> Option<&PodAttachment> {
         let (known, listed) = &mut self.interfaces;
         if !known.contains_key(&ifindex) && listed.is_none_or(|at| at.elapsed() >= LIST_INTERVAL) {
             *listed = Some(Instant::now());
             let attached = self.shared.source.list_attached().unwrap_or_default().into_iter();
-            *known = attached.map(|one| (one.pod.ifindex, one.pod.addresses)).collect();
+            *known = attached.map(|one| (one.pod.ifindex, one.pod)).collect();
         }
-        known.get(&ifindex).map_or(&[], Vec::as_slice)
+        known.get(&ifindex)
     }
 }
 

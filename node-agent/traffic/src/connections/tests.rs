@@ -155,8 +155,10 @@ fn start(dns: Option<SocketAddr>) -> (Arc<Maps>, Traffic) {
         is_watched: AtomicBool::default(),
         is_broken: AtomicBool::default(),
     });
-    let policies: PolicyNames =
-        Box::new(|ifindex, direction| vec![format!("shop/{ifindex}-{direction:?}").to_lowercase()]);
+    let policies: PolicyNames = Box::new(|interface, direction, connection| Refusal {
+        policies: vec![format!("shop/{}-{}", interface.ifindex, direction.name())],
+        rule: connection.map(|connection| connection.pod.to_string()).unwrap_or_default(),
+    });
     let settings = Settings {
         node: "n1".to_owned(),
         pods: Vec::new().into(),
@@ -202,6 +204,7 @@ async fn connections_are_reported_only_while_somebody_listens() {
     maps.write(Event { reason: DropReason::Policy as u8, ..record(EventKind::Dropped, 3) });
     let dropped = event(lines.next().await);
     assert_eq!((dropped.reason.as_str(), dropped.policies), ("policy", vec!["shop/3-egress".to_owned()]));
+    assert_eq!((dropped.direction.as_str(), dropped.rule), ("egress", dropped.client.address));
     drop(lines);
     maps.until_watched(false).await;
 }

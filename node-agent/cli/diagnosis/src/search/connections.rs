@@ -59,6 +59,7 @@ impl<'a> Search<'a> {
             let summary = format!("Node {} drops {what}: {}.", event.node, event.reason);
             return Some(found(cause, summary, self.trace(one)).with([evidence]));
         }
+        let what = event.place_of_drop().map_or(what.clone(), |place| format!("{what} ({place})"));
         let policy = event.policies.first().cloned().unwrap_or_default();
         let summary = match event.policies.as_slice() {
             [] => format!("A network policy drops {what}."),

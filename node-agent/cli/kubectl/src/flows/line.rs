@@ -160,8 +160,11 @@ fn result(event: &FlowEvent) -> (String, &'static str) {
         "failed" if event.retransmitted > 0 || event.seconds >= 1.0 => ("no answer".to_owned(), RED),
         // The client has given up, or got an ICMP error.
         "failed" => ("failed".to_owned(), RED),
-        "dropped" if event.policies.is_empty() => (format!("dropped: {}", event.reason), RED),
-        "dropped" => (format!("dropped: {} {}", event.reason, event.policies.join(", ")), RED),
+        "dropped" => {
+            let place = event.place_of_drop().map(|place| format!("({place})")).unwrap_or_default();
+            let words = ["dropped:", &event.reason, &event.policies.join(", "), &place];
+            (Vec::from_iter(words.into_iter().filter(|word| !word.is_empty())).join(" "), RED)
+        }
         "dns" => {
             let query = event.query.clone().unwrap_or_default();
             let name = if query.name.len() > 1 { query.name.trim_end_matches('.') } else { &query.name };
@@ -264,6 +267,9 @@ mod tests {
         let policies = vec!["default/deny-all".to_owned()];
         let dropped = FlowEvent { reason: "policy".into(), policies, ..event("dropped") };
         assert_eq!(end(&dropped).as_deref(), Some("dropped: policy default/deny-all"));
+        let (policies, rule, direction) = (vec!["guard".into()], "no-db".into(), "egress".into());
+        let forbidden = FlowEvent { policies, rule, direction, ..dropped.clone() };
+        assert_eq!(end(&forbidden).as_deref(), Some("dropped: policy guard (egress, rule no-db)"));
         let server = Peer { address: "10.96.0.9".into(), ..Peer::default() };
         let refused = FlowEvent { reason: "no_backend".into(), server, server_port: 80, ..event("dropped") };
         assert!(line(&refused, SHORT).ends_with("→ Service default/api:80 dropped: no_backend"));

@@ -12,6 +12,7 @@ pub(super) fn remove_damaged(sandbox: &str) -> bool {
     let part = format!("-{sandbox}-");
     let files = fs::read_dir(FOLDER).into_iter().flatten().flatten();
     let own = files.filter(|file| file.file_name().to_string_lossy().contains(&part)).map(|file| file.path());
-    let damaged = own.filter(|file| fs::read(file).is_ok_and(|text| serde_json::from_slice::<Value>(&text).is_err()));
+    let damaged =
+        own.filter(|file| fs::read(file).is_ok_and(|text| serde_json::from_slice::<Value>(&text).is_err()));
     damaged.filter(|file| fs::remove_file(file).is_ok()).count() > 0
 }

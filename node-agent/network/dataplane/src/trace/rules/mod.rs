@@ -20,6 +20,17 @@ pub enum Direction {
     Egress,
 }
 
+impl Direction {
+    /// The field of a policy that has the rules for it.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Ingress => "ingress",
+            Self::Egress => "egress",
+        }
+    }
+}
+
 /// A connection as a pod's policies see it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PodConnection {

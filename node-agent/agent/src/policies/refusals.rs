@@ -1,0 +1,106 @@
+//! Names the policy and the rule that have dropped a packet.
+
+use super::{Decision, Policies};
+use skep_dataplane::PodAttachment;
+use skep_dataplane::trace::{Direction, PodConnection};
+use skep_traffic::connections::Refusal;
+use std::time::{Duration, Instant};
+
+/// How long an answer is used again.
+const PERIOD: Duration = Duration::from_secs(2);
+/// The time that the search for answers may take in a period. A port scan would otherwise delay all events of the node.
+const EFFORT: Duration = Duration::from_millis(100);
+
+/// The answers of the present period.
+#[derive(Debug, Default)]
+pub(super) struct Recent {
+    began: Option<Instant>,
+    spent: Duration,
+    answers: Vec<(PodConnection, Refusal)>,
+}
+
+impl Recent {
+    /// An answer that is known, or new if there is time for that.
+    fn answer(
+        &mut self,
+        connection: PodConnection,
+        now: impl Fn() -> Instant,
+        search: impl FnOnce() -> Refusal,
+    ) -> Refusal {
+        let asked = now();
+        if self.began.is_none_or(|began| asked - began >= PERIOD) {
+            *self = Recent { began: Some(asked), ..Recent::default() };
+        }
+        match self.answers.iter().find(|(known, _)| *known == connection) {
+            Some((_, answer)) => answer.clone(),
+            None if self.spent >= EFFORT => Refusal::default(),
+            None => {
+                let answer = search();
+                self.answers.push((connection, answer.clone()));
+                self.spent += now() - asked;
+                answer
+            }
+        }
+    }
+}
+
+impl Policies {
+    /// What has dropped a packet of the pod with this interface; nothing if that is not known. Only protocols with ports have a
+    /// `connection`.
+    pub(crate) fn refusal(
+        &self,
+        interface: &PodAttachment,
+        direction: Direction,
+        connection: Option<PodConnection>,
+    ) -> Refusal {
+        let isolating = self.isolating(interface.ifindex, direction);
+        let (in_namespace, cluster_wide): (Vec<_>, Vec<_>) =
+            isolating.into_iter().partition(|key| key.contains('/'));
+        // NetworkPolicies drop what none of them allows, so they decide together.
+        let of_namespace = Refusal { policies: in_namespace, rule: String::new() };
+        let Some(connection) = connection.filter(|_| !cluster_wide.is_empty()) else {
+            return match (of_namespace.policies.len(), cluster_wide.len()) {
+                (_, 0) => of_namespace,
+                (0, 1) => Refusal { policies: cluster_wide, ..of_namespace },
+                _ => Refusal::default(),
+            };
+        };
+        let search = || match self.decision(interface.clone(), &connection) {
+            Ok(Decision::Forbid { policy, rule }) => Refusal { policies: vec![policy], rule },
+            Ok(Decision::Deny(_)) => of_namespace,
+            // The policies have changed since.
+            _ => Refusal::default(),
+        };
+        self.0.refusals.lock().answer(connection, Instant::now, search)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use skep_dataplane::Protocol;
+    use std::cell::Cell;
+
+    #[test]
+    fn a_scan_gets_no_names_beyond_the_effort_of_a_period() {
+        let (mut recent, now) = (Recent::default(), Cell::new(Instant::now()));
+        let mut is_named = |port, after| {
+            now.set(now.get() + after);
+            let address = [10, 0, 0, 1].into();
+            let connection = PodConnection {
+                pod: address,
+                peer: address,
+                port,
+                protocol: Protocol::Tcp,
+                direction: Direction::Ingress,
+            };
+            let search = || {
+                now.set(now.get() + EFFORT / 2);
+                Refusal { policies: vec!["guard".into()], ..Refusal::default() }
+            };
+            recent.answer(connection, || now.get(), search) != Refusal::default()
+        };
+        assert_eq!([1, 2, 3, 1].map(|port| is_named(port, Duration::ZERO)), [true, true, false, true]);
+        assert!(is_named(3, PERIOD));
+    }
+}
