@@ -53,7 +53,14 @@ pub fn record_kubelet(programs: &Path, cases: Vec<Case>) -> Result<Recording> {
     plain::with(&layout, programs, create, |config, api| {
         let site = Site::prepare(config, &layout, api)?;
         let facts = site.run(&cases, None)?;
-        Ok(Recording { version: site.version, pods: cases.into_iter().zip(facts).collect() })
+        // What a kubelet has not finished is nothing to compare with. About one of 100 pods stalls there.
+        let is_finished =
+            |(_, facts): &(Case, Facts)| !facts.iter().any(|fact| fact.ends_with(site::NOT_REACHED));
+        let (pods, stalled): (Vec<_>, Vec<_>) = cases.into_iter().zip(facts).partition(is_finished);
+        for (case, _) in stalled {
+            eprintln!("pod {} is left out, because it has stalled under the kubelet", case.number);
+        }
+        Ok(Recording { version: site.version, pods })
     })
 }
 

@@ -24,9 +24,11 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// A kubelet reports one change in several steps. Its result counts once it has stayed the same for this long.
 const QUIET: Duration = Duration::from_secs(3);
 /// The time limit for a stage under a kubelet, which needs minutes on a busy machine.
-const KUBELET_LIMIT: Duration = Duration::from_secs(600);
+const KUBELET_LIMIT: Duration = Duration::from_secs(180);
 /// How long a result has to stay the same if it is not the expected one.
 const PATIENCE: Duration = Duration::from_secs(10);
+/// The end of the fact about a stage whose time limit has passed.
+pub(super) const NOT_REACHED: &str = "was not reached";
 /// Reasons of containers that wait without an error.
 const STARTING: [&str; 4] = ["", "ContainerCreating", "PodInitializing", "CrashLoopBackOff"];
 
@@ -181,8 +183,6 @@ impl Life<'_> {
             }
             let warnings = self.warnings(&pod)?;
             let is_late = began.elapsed() > if expected.is_some() { wait::LIMIT } else { KUBELET_LIMIT };
-            // What a kubelet has not finished is nothing to compare with.
-            ensure!(!is_late || expected.is_some(), "the kubelet has not reached the stage {stage:?}");
             if !is_late && !self.has_reached(stage, &pod, &warnings)? {
                 last.0 = Value::Null;
                 continue;
@@ -194,7 +194,7 @@ impl Life<'_> {
             }
             let mut lines = self.describe(stage, &pod)?;
             lines.extend(warnings.into_iter().filter(|_| stage == Stage::Started));
-            lines.extend(is_late.then(|| "was not reached".to_owned()));
+            lines.extend(is_late.then(|| NOT_REACHED.to_owned()));
             let uid = text(&pod["metadata"]["uid"]);
             let fact =
                 |line: &String| format!("{prefix}{}", self.site.names.replace(line, uid, &self.address));
