@@ -75,7 +75,7 @@ const ADOPTION: Duration = Duration::from_secs(10);
 /// Pause after a failure to read records, with listeners and without.
 const RETRY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 
-/// The fields of a [`FlowEvent`](skep_reports::FlowEvent) that say what has dropped a packet.
+/// The fields of a [`FlowEvent`] that say what has dropped a packet.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Refusal {
     /// Empty if they are not known.
