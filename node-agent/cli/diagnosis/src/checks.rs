@@ -52,7 +52,7 @@ fn of_object(facts: &Facts, object: &Reported) -> Option<Answer> {
     let words = |event: &Event| format!("{}: {}", event.reason, event.message.trim_end_matches('.'));
     if let Some((part, condition)) = object.faults().next() {
         let since = condition.last_transition_time;
-        let since = since.map(|_| format!("That is so since {}.", clock(facts.now, facts.age(since))));
+        let since = since.map(|_| format!("It has done so since {}.", clock(facts.now, facts.age(since))));
         let answer = blame(Kind::Condition, object, &format!("reports{part} {}", described(condition)));
         return Some(answer.with(since));
     }
