@@ -128,12 +128,14 @@ const GATEWAY: &[(&str, Recorded)] = &[
 ];
 
 const NODE: &[(&str, Recorded)] = &[
-    ("node: start: k3s", Cost(0.08)),
-    ("node: restart: k3s", Cost(0.09)),
-    ("node: 50 pods: k3s", Cost(0.67)),
-    ("node: memory: k3s", Cost(0.31)),
-    ("node: idle CPU: k3s", Cost(0.11)),
-    ("node: writes: k3s", Cost(0.048)),
+    ("node: start: k3s", Cost(0.07)),
+    ("node: restart: k3s", Cost(0.14)),
+    ("node: 50 pods: k3s", Cost(0.21)),
+    ("node: 50 pods, both on crun: k3s", Cost(0.25)),
+    ("node: memory: k3s", Cost(0.26)),
+    ("node: memory, 110 pods: k3s", Cost(0.27)),
+    ("node: idle CPU: k3s", Cost(0.16)),
+    ("node: writes: k3s", Cost(0.055)),
 ];
 
 const OBSERVE: &[(&str, Recorded)] = &[
