@@ -64,6 +64,8 @@ fn lose_servers(cluster: &TestCluster, servers: &Servers<'_>) -> Result<()> {
     for loss in [Loss::Stopped, Loss::Power] {
         let (holder, _) = servers.arrange(true)?;
         servers.lose(&holder, loss)?;
+        // A server that stops may have answered kubectl itself, and its node keeps the address until another one takes it.
+        cluster.wait("another holder", || servers.holder().is_ok_and(|new| new != holder))?;
         servers.restore(&holder, loss)?;
         assert_ne!(servers.holder()?, holder, "{loss:?}: the address does not move back");
     }
