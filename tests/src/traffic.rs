@@ -15,7 +15,7 @@ use anyhow::{Context, Result};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
-use skep_reports::{Figures, Interval, Timeline, TrafficReport};
+use skep_reports::{Figures, HistoryQuery, Interval, Timeline, TrafficReport};
 
 /// Names of workloads in a namespace. Each calls two others, from left to right, through Services.
 const NAMES: [&str; 20] = [
@@ -183,15 +183,17 @@ impl State {
                 }
                 match *endpoint {
                     "edges" => respond(&mut stream, 200, &self.report(node)),
-                    "flows" if query.contains("&step=") => {
-                        respond(&mut stream, 200, &self.timeline(node, query)?)
-                    }
-                    "flows" if query == "since=600" && *node == "node-2" => {
-                        let busy = json!({"kind": "Status", "code": 503, "message": "the agent is busy"});
-                        respond(&mut stream, 503, &busy)
-                    }
-                    "flows" if query == "since=600" => respond(&mut stream, 200, &history(node)),
-                    "flows" => self.stream_events(stream, node),
+                    "flows" => match HistoryQuery::parse(query)? {
+                        Some(query) if !query.only_connections => {
+                            respond(&mut stream, 200, &self.timeline(node, &query)?)
+                        }
+                        Some(_) if *node == "node-2" => {
+                            let busy = json!({"kind": "Status", "code": 503, "message": "the agent is busy"});
+                            respond(&mut stream, 503, &busy)
+                        }
+                        Some(_) => respond(&mut stream, 200, &history(node)),
+                        None => self.stream_events(stream, node),
+                    },
                     _ => respond(&mut stream, 404, &Value::Null),
                 }
             }
@@ -245,27 +247,27 @@ impl State {
         self.sums(node, 2 * count)
     }
 
-    /// The timeline for a query such as `since=60&step=10`. The agents have run for 50 minutes, and all was well until 20 minutes ago.
-    fn timeline(&self, node: &str, query: &str) -> Result<Value> {
-        let (since, step) = query.trim_start_matches("since=").split_once("&step=").context("no step")?;
-        let (since, step): (u64, u64) = (since.parse()?, step.parse()?);
-        let (since, step) = (since.min(3000), step.clamp(1, 60));
+    /// The agents have run for 50 minutes, and all was well until 20 minutes ago.
+    fn timeline(&self, node: &str, query: &HistoryQuery) -> Result<Value> {
+        let end = query.until.map_or(3000, |until| u64::from(until).saturating_sub(START).min(3000));
+        let (since, step) =
+            (u64::from(query.since).min(end), u64::from(query.step.context("no step")?).clamp(1, 60));
         let report: TrafficReport = serde_json::from_value(self.sums(node, step))?;
         let (subjects, figures): (Vec<_>, Vec<_>) =
             report.figures().map(|(_, subject, sums)| (subject, sums)).unzip();
         let interval = |index: u64| {
             let until = (index * step) as f64;
-            let then = |sums: Figures| match until < 1200.0 {
+            let then = |sums: Figures| match until + ((3000 - end) as f64) < 1200.0 {
                 true => sums,
                 false => Figures { errors: 0, waiting: 0, waited_seconds: 0.0, ..sums },
             };
             let figures = figures.iter().cloned().map(then).enumerate().collect();
-            Interval { from: until + step as f64, until, figures, omitted: 0 }
+            Interval { from: until + step as f64, until, figures, ..Interval::default() }
         };
         let intervals = (0..since.div_ceil(step)).rev().map(interval).collect();
         let timeline =
-            Timeline { node: node.to_owned(), at: time(3000), subjects, intervals, counted: report.counted };
-        Ok(json!({"keptSeconds": 3000, "timeline": timeline}))
+            Timeline { node: node.to_owned(), at: time(end), subjects, intervals, counted: report.counted };
+        Ok(json!({"until": query.until, "timeline": timeline}))
     }
 
     /// What a node has counted after some seconds.
@@ -377,8 +379,11 @@ fn history(node: &str) -> Value {
         json!({"at": time(second), "node": node, "kind": "failed", "reason": "refused", "client": {"node": node},
             "server": {"address": "192.0.2.1"}, "serverPort": 80, "protocol": "TCP"})
     };
-    json!({"events": [event(10 + number), event(number)], "keptSeconds": 180})
+    json!({"events": [event(10 + number), event(number)], "timeline": {"at": time(180), "intervals": [{"from": 180.0}]}})
 }
+
+/// The time zero of [`time`], in seconds since 1970.
+const START: u64 = 1_767_225_600;
 
 /// An RFC 3339 timestamp.
 fn time(seconds: u64) -> String {

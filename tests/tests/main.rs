@@ -14,6 +14,7 @@ mod ecosystem;
 mod gateway;
 mod generated_pods;
 mod helm;
+mod history;
 mod host;
 mod incidents;
 mod isolation;

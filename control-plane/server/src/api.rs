@@ -83,6 +83,10 @@ pub(crate) async fn api_server(
     );
     let placements = Placements::new(flags.scheduler.then(|| setup.scheduler.clone()), rbac.clone());
     handlers.prefix(skep_client::placement::PATH, placements.clone());
+    handlers.prefix(
+        skep_client::traffic_paths::NODES,
+        Arc::new(crate::traffic_nodes::TrafficNodes(caches.clone())),
+    );
     skep_apiserver::reviews::register(&mut handlers, &authn, &rbac);
     skep_apiserver::nodes::register(&mut handlers, rbac.clone(), caches.clone(), dialer.clone());
     skep_apiserver::resource_metrics::register(&mut handlers, caches.clone(), dialer.clone());

@@ -36,6 +36,7 @@ mod snapshot;
 mod status;
 mod storage;
 mod stored_settings;
+mod traffic_nodes;
 mod warm;
 
 use capacity::CapacityFlags;

@@ -68,7 +68,7 @@ pub mod flags {
     /// The cluster has network policies: the source addresses of pods' packets are checked, and so are connections of
     /// pods with [`crate::pod::endpoint_flags::ISOLATED`]. Set when the maps with the policies are complete.
     pub const POLICIES: u32 = 64;
-    /// Somebody watches single events: programs write all of them to `EVENTS`, not only failures and drops.
+    /// Somebody watches single events: programs write all of them to `EVENTS`, without quotas.
     pub const WATCHED: u32 = 128;
     /// SNAT also uses [`crate::snat::MORE_PORTS`]: the kernel gives none of them to the node's own connections.
     pub const MORE_SNAT_PORTS: u32 = 256;

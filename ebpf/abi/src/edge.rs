@@ -25,7 +25,15 @@ pub struct EdgeKey {
     pub pad: u8,
 }
 
-/// Value of `EDGES`. Programs add to it atomically; it is never reset.
+impl EdgeKey {
+    /// Whether it is a key of `DATAGRAMS`. Those have no Service, because a packet does not tell by which one its socket was translated.
+    #[inline(always)]
+    pub const fn is_of_datagrams(&self) -> bool {
+        self.proto != crate::proto::TCP && self.service == 0 && !self.server.is_zero()
+    }
+}
+
+/// Value of `EDGES`, and of `DATAGRAMS`, where it has only bytes. Programs add to it atomically; it is never reset.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Edge {
@@ -51,7 +59,7 @@ pub struct Edge {
 }
 
 /// A record in the ring buffer `EVENTS`, about a TCP connection or a dropped packet. All are written while
-/// [`crate::config::flags::WATCHED`] is set; otherwise only failures and drops, within [`crate::quota`].
+/// [`crate::config::flags::WATCHED`] is set; otherwise only those within [`crate::quota`].
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Event {

@@ -13,6 +13,7 @@
 #![cfg_attr(not(test), no_std)]
 
 pub mod addr;
+pub mod capture;
 pub mod checksum;
 pub mod cidr;
 pub mod config;
@@ -162,6 +163,8 @@ plain! {
     EdgeKey = 40,
     Edge = 72,
     Event = 88,
+    capture::Capture = 16,
+    capture::DroppedPacket = 2072,
     Stream = 16,
     segment::Ends = 36,
     followed::Followed = 80,

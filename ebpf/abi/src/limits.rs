@@ -72,6 +72,10 @@ pub const DOUBTS: u32 = 1 << 16;
 pub const STREAMS: u32 = 32_768;
 /// `EDGES`: (client, server, port, Service).
 pub const EDGES: u32 = 16_384;
+/// `DATAGRAMS`: (client, server, port) of UDP and of ICMP echoes.
+pub const DATAGRAMS: u32 = 8_192;
+/// `CAPTURES`: interfaces of the pods whose packets are captured.
+pub const CAPTURES: u32 = 64;
 /// `EVENTS`: bytes of the ring buffer.
 pub const EVENTS: u32 = 1 << 20;
 /// `SEGMENTS`: bytes of the ring buffer, for about 30,000 short segments.

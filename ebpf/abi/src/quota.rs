@@ -1,5 +1,5 @@
-//! Limits the events about failures and drops that the programs write while nobody watches. So a flood costs the agent little, and hides
-//! neither the failures of other clients nor those of the same client with other servers.
+//! Limits the events that the programs write while nobody watches. So a flood costs the agent little, and hides neither the events of
+//! other clients nor those of the same client with other servers. Failures and successful connections have separate quotas.
 
 use crate::Addr;
 

@@ -6,7 +6,7 @@ use skep_abi::pod::DIR_TX;
 use skep_abi::{Addr, DropReason, EventKind};
 
 use crate::skb::{self, DROP};
-use crate::{balance, count, edge, event, record};
+use crate::{balance, capture, count, edge, event, record};
 
 /// Drops a packet whose addresses the program has not read. It is only counted.
 #[inline(never)]
@@ -22,10 +22,11 @@ pub(crate) fn packet(ctx: &TcContext, ifindex: u32, direction: u8, reason: DropR
     let len = skb::len(ctx);
     count::dropped(ifindex, direction, reason, len);
     record!(ctx, "dropped at interface {}, reason {}", ifindex, reason as u8);
+    capture::dropped(ctx, ifindex, direction, reason);
     let at = event::now();
     if let Some(packet) = skb::current()
         && let tuple = &packet.tuple
-        && event::admits_failure(at, &tuple.src, &tuple.dst, tuple.dport)
+        && event::admits(true, at, &tuple.src, &tuple.dst, tuple.dport)
     {
         event::write(|out| {
             out.at = at;
@@ -48,7 +49,7 @@ pub(crate) fn packet(ctx: &TcContext, ifindex: u32, direction: u8, reason: DropR
 pub(crate) fn call(netns: u64, addr: &Addr, port: u16, protocol: u8) {
     count::dropped(0, DIR_TX, DropReason::NoBackend, 0);
     let (at, client) = (event::now(), edge::client(netns, addr.is_v4()).unwrap_or(Addr { words: [0; 4] }));
-    if event::admits_failure(at, &client, addr, port) {
+    if event::admits(true, at, &client, addr, port) {
         event::write(|out| {
             out.at = at;
             out.kind = EventKind::Dropped as u8;

@@ -9,7 +9,7 @@ use crate::packet::Packet;
 use crate::{balance, dnat, event};
 
 /// The key for connections whose own edge does not fit into the map; the agent inserts it.
-static OTHERS: EdgeKey = EdgeKey {
+pub(crate) static OTHERS: EdgeKey = EdgeKey {
     client: Addr { words: [0; 4] },
     server: Addr { words: [0; 4] },
     service: 0,
@@ -19,7 +19,7 @@ static OTHERS: EdgeKey = EdgeKey {
 };
 
 /// A new edge. (In memory that all CPUs share: the callers have no stack to spare.)
-static NEW: Edge = Edge {
+pub(crate) static NEW: Edge = Edge {
     opened: 0,
     failed: 0,
     closed: 0,
@@ -42,7 +42,7 @@ fn find(key: &EdgeKey) -> Option<*mut Edge> {
     EDGES.get_ptr_mut(key).or_else(|| EDGES.get_ptr_mut(&OTHERS))
 }
 
-/// Counts what happened to a TCP connection, and reports it if it is a failure or somebody watches.
+/// Counts what happened to a TCP connection, and reports it.
 #[inline(never)]
 pub(crate) fn record(event: &Event) {
     if let Some(edge) = find(&event.edge) {
@@ -69,12 +69,7 @@ pub(crate) fn record(event: &Event) {
         }
     }
     let EdgeKey { client, server, port, .. } = &event.edge;
-    let is_reported = if event.is_failure() {
-        event::admits_failure(event.at, client, server, *port)
-    } else {
-        event::is_watched()
-    };
-    if is_reported {
+    if event::admits(event.is_failure(), event.at, client, server, *port) {
         event::write(|out| *out = *event);
     }
 }

@@ -9,7 +9,7 @@ use crate::maps::{EVENTS, OMITTED, QUOTAS, config};
 
 /// Whether somebody watches.
 #[inline(always)]
-pub(crate) fn is_watched() -> bool {
+fn is_watched() -> bool {
     config().is_some_and(|config| config.flags & flags::WATCHED != 0)
 }
 
@@ -20,15 +20,17 @@ pub(crate) fn now() -> u64 {
     unsafe { bpf_ktime_get_ns() }
 }
 
-/// Whether a failure or a drop is to be written: always if somebody watches, and otherwise within the quotas. Others are counted.
+/// Whether an event is to be written: always if somebody watches, and otherwise within the quotas. Other failures are counted.
 #[inline(always)]
-pub(crate) fn admits_failure(at: u64, client: &Addr, server: &Addr, port: u16) -> bool {
+pub(crate) fn admits(is_failure: bool, at: u64, client: &Addr, server: &Addr, port: u16) -> bool {
     // SAFETY: the pointer is that of an element, and any of the values that CPUs write at the same time will do.
     let admit = |quotas: *mut Quotas| unsafe { (*quotas).admit(at, client, server, port) };
-    if is_watched() || QUOTAS.get_ptr_mut(0).is_some_and(admit) {
+    if is_watched() || QUOTAS.get_ptr_mut(u32::from(!is_failure)).is_some_and(admit) {
         return true;
     }
-    omit();
+    if is_failure {
+        omit();
+    }
     false
 }
 

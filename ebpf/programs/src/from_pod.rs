@@ -18,8 +18,8 @@ use crate::packet::{Packed, Packet, source_flags};
 use crate::reject::reject;
 use crate::skb::{DROP, NEXT};
 use crate::{
-    balance, count, dnat, drops, edge, forward, gateway, policy, record, reorder, shared_port, skb, snat,
-    to_pod, tunnel,
+    balance, count, datagrams, dnat, drops, edge, forward, gateway, policy, record, reorder, shared_port,
+    skb, snat, to_pod, tunnel,
 };
 
 /// Ingress of the host's side of a pod's veth pair.
@@ -102,6 +102,7 @@ fn deliver<F: Family>(
             return Ok(NEXT);
         }
     }
+    datagrams::count::<F>(ctx, packet, Opener::Pod);
     let Some(endpoint) = endpoint else {
         return Ok(forward::from_pod::<F>(ctx, config, packet));
     };

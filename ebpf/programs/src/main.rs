@@ -17,9 +17,11 @@
 mod affinity;
 mod balance;
 mod calls;
+mod capture;
 mod connect;
 mod conntrack;
 mod count;
+mod datagrams;
 mod direct_return;
 mod dnat;
 mod dnat_entries;

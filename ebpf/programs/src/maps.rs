@@ -15,6 +15,7 @@ use skep_abi::{
     Stream, Traffic, Tunnel, Uplink, Usage, VerdictKey, limits,
 };
 
+use skep_abi::capture::Capture;
 use skep_abi::quota::Quotas;
 use skep_abi::reject6::Answer;
 use skep_abi::remote::Substitutes;
@@ -242,13 +243,24 @@ pub(crate) static STREAMS: Array<Stream> = Array::with_max_entries(limits::STREA
 #[map]
 pub(crate) static EDGES: HashMap<EdgeKey, Edge> = HashMap::with_max_entries(limits::EDGES, BPF_F_NO_PREALLOC);
 
+/// Bytes of UDP and of ICMP echoes by client and server. Any sender can fill it, also under forged addresses, so it is apart from `EDGES`.
+/// Further bytes are summed in the entry of `EDGES` for the others.
+#[map]
+pub(crate) static DATAGRAMS: HashMap<EdgeKey, Edge> =
+    HashMap::with_max_entries(limits::DATAGRAMS, BPF_F_NO_PREALLOC);
+
+/// The interfaces of pods whose dropped packets are copied to `EVENTS`.
+#[map]
+pub(crate) static CAPTURES: HashMap<u32, Capture> =
+    HashMap::with_max_entries(limits::CAPTURES, BPF_F_NO_PREALLOC);
+
 /// Single events. Any client can fill it, within `QUOTAS` unless somebody watches; others count in `OMITTED`.
 #[map]
 pub(crate) static EVENTS: RingBuf = RingBuf::with_byte_size(limits::EVENTS, 0);
 
-/// Not pinned: programs that are loaded anew begin with unused quotas.
+/// Those of failures, and those of successful connections. Not pinned: programs that are loaded anew begin with unused quotas.
 #[map]
-pub(crate) static QUOTAS: Array<Quotas> = Array::with_max_entries(1, 0);
+pub(crate) static QUOTAS: Array<Quotas> = Array::with_max_entries(2, 0);
 
 /// Number of events for which `EVENTS`, `QUOTAS` or `STREAMS` had no room.
 #[map]

@@ -4,7 +4,7 @@ use skep_abi::conntrack::tcp_flags;
 use skep_abi::packet::Tuple;
 use skep_abi::sequence::Span;
 use skep_abi::snat::Ports;
-use skep_abi::{Addr, CtEntry, CtKey, DropReason, FlowKey, KeptFlow, proto};
+use skep_abi::{Addr, CtEntry, CtKey, DropReason, EdgeKey, FlowKey, KeptFlow, proto};
 
 /// The side of a packet that is rewritten.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -93,6 +93,8 @@ pub(crate) struct Packet {
     pub(crate) flow_key: FlowKey,
     /// Its flow.
     pub(crate) flow: KeptFlow,
+    /// Room for a key of `DATAGRAMS`.
+    pub(crate) edge: EdgeKey,
 }
 
 impl Packet {

@@ -17,7 +17,7 @@ use crate::ipv6::V6;
 use crate::maps::{ENDPOINTS, config};
 use crate::packet::{Packed, Packet};
 use crate::skb::NEXT;
-use crate::{count, dnat, drops, frame, own_flows, policy, record, skb, stack};
+use crate::{count, datagrams, dnat, drops, frame, own_flows, policy, record, skb, stack};
 
 /// Egress of the host's side of a pod's veth pair.
 #[classifier]
@@ -49,6 +49,7 @@ fn to_pod<F: Family>(ctx: &TcContext, ifindex: u32, packet: &mut Packet) -> Resu
     if policy::is_isolated(endpoint, ifindex) {
         policy::check::<F>(ctx, packet, ifindex, Opener::Peer).unpack()?;
     }
+    datagrams::count::<F>(ctx, packet, Opener::Peer);
     if skb::ingress_ifindex(ctx) == 0 && skb::transport::<F>(ctx, packet) && packet.has_ports() {
         own_flows::track(packet);
     }
@@ -72,7 +73,12 @@ pub(crate) fn directly<F: Family>(
     } else {
         Packed::ok(0)
     };
-    let translated = if allowed.failed() { allowed } else { from_backend::<F>(ctx, packet, endpoint) };
+    let translated = if allowed.failed() {
+        allowed
+    } else {
+        datagrams::count::<F>(ctx, packet, Opener::Peer);
+        from_backend::<F>(ctx, packet, endpoint)
+    };
     match translated.unpack() {
         Ok(_) => redirect(ctx, endpoint),
         Err(reason) => drops::packet(ctx, endpoint.ifindex, DIR_RX, reason),

@@ -31,6 +31,7 @@ use skep_pod_interfaces::{Config as NetworkConfig, Network};
 use skep_pods::cgroup::Cgroups;
 use skep_traffic::connections::{self as traffic, Traffic};
 use skep_traffic::requests::{self, RequestMetrics};
+use skep_traffic::throttling::Throttling;
 use skep_views::{NodeDetails, View as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -108,6 +109,23 @@ pub(crate) struct Agent {
     cgroups: Arc<Cgroups>,
 }
 
+/// The parts that have work before the agent exits.
+pub(crate) struct Ending {
+    addresses: Addresses,
+    traffic: Traffic,
+}
+
+impl Ending {
+    pub(crate) fn of(agent: &Agent) -> Self {
+        Ending { addresses: agent.addresses.clone(), traffic: agent.traffic.clone() }
+    }
+
+    pub(crate) async fn before_exit(&self) {
+        self.addresses.before_exit().await;
+        self.traffic.before_exit().await;
+    }
+}
+
 impl Agent {
     /// Opens the dataplane. From then on it follows the host's interfaces.
     pub(crate) async fn start(base: Base) -> anyhow::Result<Self> {
@@ -178,6 +196,9 @@ impl Agent {
             requests: Arc::new(requests.clone()),
             data_dir: flags.data_dir.clone(),
             gateways: gateway::among(informers.pods.clone()),
+            throttling: cgroups.unified().zip(cgroups.root("cpu")).map(|(unified, cpu)| {
+                Throttling::new(informers.pods.clone(), &dataplane.0.config().cgroup_root, unified, cpu)
+            }),
         };
         let Informers { pods, nodes, slices, services, .. } = informers.clone();
         let named = traffic::Informers { pods, nodes, slices, services };

@@ -43,7 +43,6 @@ mod trace;
 mod unobserved;
 mod uplink;
 
-use announce::Addresses;
 use clap::Parser as _;
 use flags::Flags;
 use role::Role;
@@ -107,20 +106,20 @@ fn start_runtime() -> std::io::Result<Runtime> {
 async fn run(flags: Flags, deleted: &Arc<AtomicBool>) -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
-    let addresses = OnceLock::<Addresses>::new();
+    let ending = OnceLock::<agent::Ending>::new();
     let exit = bgp::Exit::default();
     let work = async {
         match flags.role() {
-            Role::Node => node::run(flags, &addresses, &exit).await,
+            Role::Node => node::run(flags, &ending, &exit).await,
             Role::Network | Role::Services => {
-                beside_kubelet::run(flags, &addresses, &exit, deleted.clone()).await
+                beside_kubelet::run(flags, &ending, &exit, deleted.clone()).await
             }
         }
     };
     let terminated = async {
         terminate.recv().await;
-        if let Some(addresses) = addresses.get() {
-            addresses.before_exit().await;
+        if let Some(ending) = ending.get() {
+            ending.before_exit().await;
         }
         skep_pods::workers::start_guard::before_exit().await;
     };

@@ -1,7 +1,6 @@
 //! The role `node`: the agent registers its node and runs the node's pods, as a kubelet does.
 
-use crate::agent::{Agent, Base, api_client};
-use crate::announce::Addresses;
+use crate::agent::{Agent, Base, Ending, api_client};
 use crate::capacity;
 use crate::certificates::Certificates;
 use crate::endpoint_removal::EndpointRemoval;
@@ -49,12 +48,8 @@ use std::time::{Duration, Instant};
 use tokio::net::TcpListener;
 use tokio::sync::{oneshot, watch};
 
-/// Runs until the watch of the node's pods ends. Sets `addresses` once the node has them.
-pub(crate) async fn run(
-    flags: Flags,
-    addresses: &OnceLock<Addresses>,
-    exit: &bgp::Exit,
-) -> anyhow::Result<()> {
+/// Runs until the watch of the node's pods ends. Sets `ending` once the node has its network.
+pub(crate) async fn run(flags: Flags, ending: &OnceLock<Ending>, exit: &bgp::Exit) -> anyhow::Result<()> {
     let began = Instant::now();
     let registration = flags.registration()?;
     let eviction = flags.eviction.policy().map_err(anyhow::Error::msg)?;
@@ -74,7 +69,8 @@ pub(crate) async fn run(
     let base = Base::start(flags, client, servers).await?;
     let (agent, network) = open_network(&base).await?;
     if let Some(agent) = &agent {
-        addresses.get_or_init(|| agent.addresses.clone()).follow_shutdowns(is_shutting_down.clone());
+        ending.get_or_init(|| Ending::of(agent));
+        agent.addresses.follow_shutdowns(is_shutting_down.clone());
     }
 
     let flags = &base.flags;

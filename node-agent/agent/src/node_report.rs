@@ -16,8 +16,9 @@ use skep_pod_interfaces::Network;
 use skep_pods::server::AgentEndpoints;
 use skep_pods::server::traffic::InterfaceTraffic;
 use skep_reports::{
-    LIMITATION_HEADER, MapReport, NodeReport, Problem, ProgramReport, SyncReport, node_metrics,
+    LIMITATION_HEADER, MapReport, NodeReport, Problem, ProgramReport, SyncReport, Team, node_metrics,
 };
+use skep_traffic::capture::Captures;
 use skep_traffic::connections::Traffic;
 use skep_traffic::otlp;
 use skep_traffic::pods::{self, PodRow};
@@ -38,6 +39,7 @@ pub(crate) struct NodeReporter {
     pub(crate) addresses: Addresses,
     /// The connections of workloads.
     pub(crate) traffic: Traffic,
+    captures: Captures,
     /// The requests that pods serve.
     pub(crate) requests: RequestMetrics,
     /// Name of the node.
@@ -63,6 +65,7 @@ impl NodeReporter {
             applied: agent.applied(),
             addresses: agent.addresses.clone(),
             traffic: agent.traffic.clone(),
+            captures: agent.traffic.captures(&agent.dataplane.0),
             requests: agent.requests.clone(),
             node: agent.flags.node_name.clone(),
             certificates,
@@ -197,12 +200,16 @@ impl AgentEndpoints for NodeReporter {
         self.applied.reached(revision).await
     }
 
-    async fn edges(&self) -> Answer {
-        self.with_limitation(self.traffic.edges().await)
+    async fn edges(&self, namespace: Option<&str>) -> Answer {
+        self.with_limitation(self.traffic.edges(namespace.map(|name| Team(name.to_owned()))).await)
     }
 
-    async fn flows(&self, query: &str) -> Answer {
-        self.with_limitation(self.traffic.flows(query).await)
+    async fn flows(&self, query: &str, namespace: Option<&str>) -> Answer {
+        self.with_limitation(self.traffic.flows(query, namespace.map(|name| Team(name.to_owned()))).await)
+    }
+
+    async fn capture(&self, namespace: &str, pod: &str, query: &str) -> Answer {
+        self.captures.answer(namespace, pod, query).await
     }
 }
 

@@ -64,11 +64,15 @@ impl AgentEndpoints for Unobserved {
         revision
     }
 
-    async fn edges(&self) -> Answer {
+    async fn edges(&self, _namespace: Option<&str>) -> Answer {
         plain_http::text(StatusCode::CONFLICT, &self.refusal())
     }
 
-    async fn flows(&self, _query: &str) -> Answer {
-        self.edges().await
+    async fn flows(&self, _query: &str, _namespace: Option<&str>) -> Answer {
+        self.edges(None).await
+    }
+
+    async fn capture(&self, _namespace: &str, _pod: &str, _query: &str) -> Answer {
+        self.edges(None).await
     }
 }

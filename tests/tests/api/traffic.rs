@@ -152,6 +152,17 @@ fn map_shows_workloads_with_their_figures_and_names_as_text() -> Result<()> {
     )?;
     assert!(!table.contains("Service shop/db"), "{table}");
 
+    // A minute before the errors began, and one after: each pod had 35 requests in a second.
+    let minute = |at: u32| format!("{url}#from=2026-01-01T00:{at}:00Z&until=2026-01-01T00:{}:00Z", at + 1);
+    let well = page_with(
+        browser,
+        &minute(10),
+        &["counts from 2026-01-01 00:10:00 to 00:11:00 UTC", "4,200 req · 12 ms"],
+    )?;
+    assert!(!well.contains("20 % 5xx") && well.contains("That hour"), "{well}");
+    page_with(browser, &minute(40), &["00:40:00 to 00:41:00 UTC", "20 % 5xx"])?;
+    browser.check_geometry()?;
+
     cluster.exclude("<b>lost</b>");
     page_with(browser, &url, &["1 of 2 excluded", "Backends on &lt;b&gt;lost&lt;/b&gt; are excluded"])?;
 
@@ -236,7 +247,7 @@ fn flows_of_the_last_minutes_are_merged_and_what_is_missing_is_told() -> Result<
     assert_eq!(running.lines()?.collect::<Vec<_>>(), expected, "{}", errors(&cluster));
     assert_eq!(running.0.wait()?.code(), Some(1));
     let errors = errors(&cluster);
-    assert!(errors.starts_with("node-1 has only the last 3m0s, and 1 more node"), "{errors}");
+    assert!(errors.starts_with("node-1 has only the last 3m0s of this period. This concerns 2"), "{errors}");
     assert!(
         errors.lines().any(|line| line.contains("node-2") && line.contains("the agent is busy")),
         "{errors}"

@@ -110,7 +110,8 @@ fn policy(shop: &Shop<'_>, random: &mut Random) -> Result<String> {
 fn memory(shop: &Shop<'_>, random: &mut Random) -> Result<String> {
     let (_, pod) = random.pick(&shop.pods("api")?);
     fs::write(shop.control().join(format!("{pod}.leak")), "")?;
-    shop.names(&Cause { vaguer: &["crash", "badPod"], ..cause("outOfMemory", "pod", &pod) }, "")
+    // The kernel closes the pod's port before the runtime reports why.
+    shop.names(&Cause { vaguer: &["crash", "badPod", "refused"], ..cause("outOfMemory", "pod", &pod) }, "")
 }
 
 /// The new pods are ready, and answer 500. Questions begin with the rollout.

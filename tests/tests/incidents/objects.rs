@@ -59,6 +59,33 @@ mod slow {
         answers(cluster, "job/bad", "cause", "exited with code 3")?;
         answers(cluster, "node/node-1", "healthy", "Ready: 1 of 1 pod")?;
 
+        let pod = cluster.kubectl(&[
+            "get",
+            "pods",
+            "--selector=app=web",
+            "--output=jsonpath={.items[0].metadata.name}",
+        ])?;
+        let token = cluster.kubectl(&[
+            "create",
+            "token",
+            "default",
+            "--bound-object-kind=Pod",
+            "--bound-object-name",
+            &pod,
+        ])?;
+        let server = cluster.kubectl(&[
+            "config",
+            "view",
+            "--minify",
+            "--output=jsonpath={.clusters[0].cluster.server}",
+        ])?;
+        let refused = format!(
+            "--kubeconfig=/dev/null --insecure-skip-tls-verify --server={server} --token={} get secrets",
+            token.trim()
+        );
+        assert!(format!("{:#}", run(cluster, &refused).unwrap_err()).contains("forbidden"));
+        answers(cluster, "deployment/web", "unknown", "The API server refused a request of pod")?;
+
         run(cluster, "create poddisruptionbudget keep --selector=app=web --min-available=1")?;
         run(cluster, "cordon node-1")?;
         answers(cluster, "node/node-1", "cause", "PodDisruptionBudget default/keep allows no eviction")?;

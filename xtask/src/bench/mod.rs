@@ -15,6 +15,7 @@ pub mod failover;
 mod floors;
 mod footprint;
 mod gateway;
+mod history;
 mod idle;
 mod interval;
 mod node;
@@ -206,6 +207,11 @@ const BENCHES: &[Bench] = &[
         name: "gateway",
         about: "requests per CPU second of the gateway with TLS, compared with nginx, HAProxy and Traefik; delay of a new route and memory among thousands",
         run: gateway::run,
+    },
+    Bench {
+        name: "history",
+        about: "size and query times of a simulated week of a node's traffic, also with ten times the pairs of pods",
+        run: history::run,
     },
     Bench {
         name: "idle",

@@ -129,7 +129,11 @@ pub fn binaries(layout: &Layout, profile: Profile) -> Result<Command> {
     Ok(build)
 }
 
-fn cargo_build(layout: &Layout, profile: Profile) -> Result<Command> {
+/// The command that builds with a profile, without any package.
+///
+/// # Errors
+/// When the flags of a release cannot be found.
+pub fn cargo_build(layout: &Layout, profile: Profile) -> Result<Command> {
     let mut build = cargo();
     build.current_dir(&layout.root).args(["build", "--profile", profile.name(), "--locked"]);
     build.arg("--target-dir").arg(&layout.target);

@@ -213,6 +213,12 @@ pub const TEST: &[Prerequisite] = &[
         package: "chromium",
         is_present: || which("chromium").is_some(),
     },
+    Prerequisite {
+        name: "tshark",
+        why: "a test reads the files of `kubectl skep capture`",
+        package: "tshark",
+        is_present: || which("tshark").is_some(),
+    },
 ];
 
 /// For the containers and emulated machines on which the package is tested.

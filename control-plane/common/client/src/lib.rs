@@ -20,6 +20,7 @@ pub mod release;
 pub mod request;
 pub mod servers;
 pub mod text;
+pub mod traffic_paths;
 pub mod typed;
 
 pub use events::{Recorder, Reference, Severity};

@@ -1,4 +1,4 @@
-//! What servers and nodes tell each other about credentials and rights: when a machine joins, when keys are rotated, and who may see traffic.
+//! What servers and nodes tell each other about credentials and rights: when a machine joins, and when keys are rotated.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -11,9 +11,6 @@ pub const SERVER_TOKENS: &str = "system:bootstrappers:skep:servers";
 pub const MACHINE_ID: &str = "skep.dev/machine-id";
 /// The reason of a denial that ends by itself: the Node of this machine is still Ready from before.
 pub const STILL_READY: &str = "NodeStillReady";
-
-/// The paths of an agent that the right to get `nodes/traffic` allows: those that `kubectl skep` reads.
-pub const TRAFFIC_PATHS: [&str; 4] = ["skep/edges", "skep/flows", "skep/status", "skep/trace"];
 
 /// The annotation of a Node with a [`Request`] for its agent.
 pub const REQUEST: &str = "skep.dev/rotation";

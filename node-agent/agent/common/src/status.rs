@@ -51,6 +51,8 @@ pub enum Subject {
     Metrics,
     /// The counters of connections between workloads.
     Traffic,
+    /// Their history on disk.
+    TrafficHistory,
     /// The counters of requests.
     HttpMetrics,
     /// The export of metrics by OTLP.
@@ -108,6 +110,7 @@ impl Subject {
             Self::ProxyHealth => "proxy health",
             Self::Metrics => "metrics",
             Self::Traffic => "traffic",
+            Self::TrafficHistory => "traffic history",
             Self::HttpMetrics => "http metrics",
             Self::OtlpMetrics => "otlp metrics",
             Self::OtlpFlows => "otlp flows",

@@ -7,8 +7,7 @@ mod skep_node;
 mod token;
 
 use crate::addresses::NodeIps;
-use crate::agent::{Agent, Base, api_client, network_config, pod_networks};
-use crate::announce::Addresses;
+use crate::agent::{Agent, Base, Ending, api_client, network_config, pod_networks};
 use crate::flags::Flags;
 use crate::node_report::NodeReporter;
 use crate::plain_http::{self, Answer};
@@ -30,10 +29,10 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 
 /// Runs until a signal ends the agent, or the node has another address. `deleted` is set when its DaemonSet has been deleted, unless the
-/// node has no kubelet: then there is nothing to remove. Sets `addresses` once the node has them.
+/// node has no kubelet: then there is nothing to remove. Sets `ending` once the node has its network.
 pub(crate) async fn run(
     flags: Flags,
-    addresses: &OnceLock<Addresses>,
+    ending: &OnceLock<Ending>,
     exit: &bgp::Exit,
     deleted: Arc<AtomicBool>,
 ) -> anyhow::Result<()> {
@@ -44,7 +43,7 @@ pub(crate) async fn run(
     let (client, servers) = api_client(&flags)?;
     skep_node::wait_for_kubelet(&flags, &client).await;
     let agent = Agent::start(Base::start(flags, client, servers).await?).await?;
-    addresses.get_or_init(|| agent.addresses.clone());
+    ending.get_or_init(|| Ending::of(&agent));
     let flags = &agent.flags;
     if let Some(daemonset) = &flags.role.daemonset {
         tasks::spawn(watch_deletion(agent.client.clone(), daemonset.clone(), deleted));
@@ -110,8 +109,8 @@ fn unready(status: &AgentStatus, role: Role) -> Option<&'static str> {
 /// Responds to requests for metrics, status, traffic, traces and readiness.
 async fn respond(reporter: NodeReporter, role: Role, path: String) -> Answer {
     match path.split_once('?').unwrap_or((&path, "")) {
-        ("/skep/edges", _) => return reporter.edges().await,
-        ("/skep/flows", query) => return reporter.flows(query).await,
+        ("/skep/edges", _) => return reporter.edges(None).await,
+        ("/skep/flows", query) => return reporter.flows(query, None).await,
         _ => {}
     }
     let read = move || match path.as_str() {
@@ -196,6 +195,7 @@ pub(crate) async fn remove(flags: &Flags) -> anyhow::Result<()> {
     for name in [skep_client::servers::FILE, policies::DOMAIN_FILE, skep_traffic::connections::SEEN_FILE] {
         let _ = std::fs::remove_file(flags.data_dir.join(name));
     }
+    let _ = std::fs::remove_dir_all(flags.data_dir.join(skep_traffic::connections::HISTORY_DIRECTORY));
     skep_base::file::remove_leftovers(&flags.data_dir);
     // Other programs may have files there.
     let _ = std::fs::remove_dir(&flags.data_dir);

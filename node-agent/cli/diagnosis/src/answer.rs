@@ -50,6 +50,8 @@ pub enum Kind {
     Dropped,
     /// A container is killed for lack of memory.
     OutOfMemory,
+    /// A pod is stopped at its CPU limit, so that it answers slowly.
+    Throttled,
     /// A container exits.
     Crash,
     /// A probe of a container fails.
@@ -86,6 +88,8 @@ pub enum Kind {
     Budget,
     /// A Service of the type LoadBalancer has no address.
     NoAddress,
+    /// The API server keeps refusing the requests of a pod.
+    Forbidden,
 }
 
 /// What is wrong, and where. Fields that do not apply are empty.

@@ -53,8 +53,10 @@ impl fmt::Display for Target {
 /// Everything that was read for a diagnosis.
 #[derive(Debug, Default)]
 pub struct Facts {
-    /// The time at which the agents were asked, by the cluster's clocks.
+    /// The time at which the agents were asked, by the cluster's clocks, or else the end of a past period.
     pub now: Timestamp,
+    /// For a past period: the seconds since its end.
+    pub elapsed: Option<f64>,
     /// All nodes by name.
     pub nodes: BTreeMap<String, Node>,
     /// The namespaces that were read.
@@ -215,6 +217,8 @@ pub struct Namespace {
     pub(crate) revisions: Vec<Revision>,
     /// The Events of the type `Warning`, by the UID of their pod.
     pub(crate) warnings: BTreeMap<String, Vec<Event>>,
+    /// Those by which the API server reports a request that it has refused.
+    pub(crate) refusals: Vec<Refusal>,
 }
 
 impl Namespace {
@@ -232,6 +236,7 @@ impl Namespace {
             }
             "events" => {
                 let event = Event::from_tree(object);
+                self.refusals.extend((event.reason == "Forbidden").then(|| Refusal::from_tree(object)));
                 self.warnings.entry(event.involved_object.uid.to_string()).or_default().push(event);
             }
             _ => self.revisions.extend(Revision::read(RevisionObject::from_tree(object))),
@@ -240,6 +245,13 @@ impl Namespace {
 }
 
 skep_views::views! {
+    pub(crate) struct Refusal {
+        pod: Text = "involvedObject" / "uid",
+        message: Text = "message",
+        count: u64 = "count",
+        at: Option<Timestamp> = "lastTimestamp",
+    }
+
     /// A ReplicaSet or ControllerRevision.
     struct RevisionObject {
         metadata: ObjectMeta = "metadata",

@@ -10,6 +10,7 @@ mod episodes;
 mod facts;
 mod loss;
 mod objects;
+mod past;
 mod search;
 #[cfg(test)]
 mod tests;
@@ -20,5 +21,5 @@ pub use answer::{Answer, Cause, Kind, Verdict};
 pub use facts::{Facts, Namespace, Node, Target, TargetKind, workload_of};
 pub use loss::{LossyPath, lossy_paths, suggests_loss};
 pub use objects::Reported;
-pub use search::{MissingFacts, diagnose, wanted};
+pub use search::{MissingFacts, diagnose, wanted, worst_time};
 pub use words::listed;

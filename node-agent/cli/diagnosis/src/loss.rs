@@ -140,7 +140,12 @@ mod tests {
         let [client, server] = [client, server].map(|node| Peer { node: node.into(), ..Peer::default() });
         Timeline {
             subjects: vec![Subject { measure: Measure::Connections, client, server, ..Subject::default() }],
-            intervals: vec![Interval { from: until + 15.0, until, figures: vec![(0, figures)], omitted: 0 }],
+            intervals: vec![Interval {
+                from: until + 15.0,
+                until,
+                figures: vec![(0, figures)],
+                ..Interval::default()
+            }],
             ..Timeline::default()
         }
     }

@@ -153,6 +153,8 @@ pub(crate) fn commonest<'a, K: Ord>(
 /// The traffic of the hour.
 pub(crate) struct Traffic<'a> {
     pub(crate) series: Vec<Series<'a>>,
+    /// Those of [`Measure::Throttling`], which are no traffic.
+    pub(crate) throttled: Vec<Series<'a>>,
     by_client: BTreeMap<Party, Vec<usize>>,
     by_server: BTreeMap<Party, Vec<usize>>,
     /// Namespace and name of the pods whose requests are counted.
@@ -175,13 +177,14 @@ impl<'a> Traffic<'a> {
         let is_other =
             |side: &Side| only.as_ref().is_some_and(|(party, pod)| side.party == *party && side.pod != **pod);
         let series = raw.into_iter().map(|(series, client, server)| names.complete(series, client, server));
-        let series = Vec::from_iter(series.filter(|one| !is_other(&one.client) && !is_other(&one.server)));
+        let series = series.filter(|one| !is_other(&one.client) && !is_other(&one.server));
+        let (throttled, series): (_, Vec<_>) = series.partition(|one| one.measure == Measure::Throttling);
         let (mut by_client, mut by_server) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::<_, Vec<_>>::new());
         for (index, one) in series.iter().enumerate() {
             by_client.entry(one.client.party.clone()).or_default().push(index);
             by_server.entry(one.server.party.clone()).or_default().push(index);
         }
-        Traffic { series, by_client, by_server, counted }
+        Traffic { series, throttled, by_client, by_server, counted }
     }
 
     fn listed(&self, indices: Option<&Vec<usize>>) -> Vec<&Series<'a>> {

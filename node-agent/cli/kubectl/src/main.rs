@@ -1,6 +1,7 @@
 //! kubectl-skep: plugin that provides `kubectl skep`.
 
 mod agents;
+mod capture;
 mod check;
 mod completion;
 mod connection;
@@ -11,6 +12,8 @@ mod manifests;
 mod map;
 mod network;
 mod output;
+mod past;
+mod period;
 mod pods;
 mod policy;
 mod render;
@@ -68,11 +71,12 @@ enum Command {
         #[command(flatten)]
         codes: ExitCodes,
     },
-    /// Show connections, drops and DNS queries live, or recent failures.
+    /// Show connections, drops and DNS queries, live or of the last week.
     ///
     /// Prints a line for each TCP connection, dropped packet and DNS query of a pod, until Ctrl-C is pressed. Times are UTC. On a terminal,
     /// long pod names are shortened. Requires permission to get nodes/traffic and, unless nodes are named, to list nodes. With permission
-    /// to list pods, more addresses are shown as pod names. With --since, prints the failures and drops that the nodes have kept, and exits.
+    /// to list pods, more addresses are shown as pod names. With --since, prints the sums of each minute or hour, and the failures and drops,
+    /// and exits. Whoever may only get pods/traffic in the namespace sees its traffic; that also holds for map, top and why.
     Flows(flows::Options),
     /// Show the traffic between workloads as a map in the browser.
     ///
@@ -85,6 +89,11 @@ enum Command {
     /// On a terminal, the table is updated until Ctrl-C is pressed; otherwise it is printed once. Requests are those that a workload serves,
     /// if its pods or namespace have the annotation skep.dev/request-metrics=true. Requires the same permissions as map.
     Top(map::top::Options),
+    /// Write the packets of a pod as pcapng, to a file or into Wireshark.
+    ///
+    /// The capture has all packets that the pod sends and receives, and on a second interface those that Skep drops, with the reason as a
+    /// comment. Requires the ClusterRole skep:packet-capturer, in the cluster or in the pod's namespace.
+    Capture(capture::Options),
     /// Suggest or check network policies by recorded connections.
     #[command(subcommand)]
     Policy(policy::Action),
@@ -197,8 +206,9 @@ async fn run(command: Command, config: &Config, client: &HttpClient, namespace: 
             check::of_cluster(client, &options, namespace).await
         }
         Command::Flows(options) => flows::run(config, client, &options).await,
-        Command::Map(options) => map::run(client, &options).await,
-        Command::Top(options) => map::top::run(client, &options).await,
+        Command::Map(options) => map::run(client, &config.namespace, &options).await,
+        Command::Top(options) => map::top::run(client, &config.namespace, &options).await,
+        Command::Capture(options) => capture::run(client, &config.namespace, &options).await,
         Command::Policy(action) => policy::run(client, &config.namespace, &action).await,
         Command::Trace(options) => trace::run(client, &config.namespace, &options).await,
         Command::Volume(action) => volume::run(client, namespace, &config.namespace, &action).await,

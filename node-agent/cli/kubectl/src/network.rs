@@ -2,12 +2,15 @@
 
 use crate::agents::{self, Failure, Node};
 use crate::output;
+use crate::period::Period;
 use futures::future::{Either, select};
 use futures::{Stream, StreamExt as _, stream};
 use serde::de::DeserializeOwned;
 use skep_client::HttpClient;
 use skep_diagnosis::{LossyPath, lossy_paths};
-use skep_reports::{FlowHistory, NodeReport, Peer, Timeline, TraceStep, UnreachablePeer};
+use skep_reports::{
+    Events, FlowHistory, HistoryQuery, NodeReport, Peer, Timeline, TraceStep, UnreachablePeer,
+};
 use std::net::IpAddr;
 use std::pin::pin;
 use std::time::Duration;
@@ -87,18 +90,16 @@ impl Loss {
                 );
             }
         };
+        let query = HistoryQuery { events: Events::None, ..Period::last(LOSS_SECONDS).query(LOSS_SECONDS) };
+        let path = &format!("/skep/flows?{query}");
         let ask = async |node: &Node| {
-            let timeline = match tokio::time::timeout_at(
-                deadline,
-                agents::history(client, &node.name, LOSS_SECONDS, LOSS_SECONDS),
-            )
-            .await
-            {
-                Ok(Ok(FlowHistory { timeline: Some(timeline), .. })) => Ok(timeline),
-                Ok(Ok(_)) => Err(agents::NO_FIGURES.to_owned()),
-                Ok(Err(failure)) => Err(failure.message),
-                Err(_) => Err(agents::late(LOSS_LIMIT).message),
-            };
+            let timeline =
+                match tokio::time::timeout_at(deadline, agents::read(client, &node.name, path)).await {
+                    Ok(Ok(FlowHistory { timeline: Some(timeline), .. })) => Ok(timeline),
+                    Ok(Ok(_)) => Err(agents::NO_FIGURES.to_owned()),
+                    Ok(Err(failure)) => Err(failure.message),
+                    Err(_) => Err(agents::late(LOSS_LIMIT).message),
+                };
             (node.name.clone(), timeline)
         };
         // A single node has no path to another one.

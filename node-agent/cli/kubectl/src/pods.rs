@@ -1,9 +1,10 @@
 //! Pods by name and address, with the workloads that they belong to. Nodes know the names of their own pods and of those behind
 //! Services; this completes them, if the user may list pods.
 
+use crate::agents::Viewer;
 use jiff::Timestamp;
 use parking_lot::Mutex;
-use skep_client::{Collection, CollectionUpdate, Follower, HttpClient, ListOptions, WatchEvent};
+use skep_client::{Collection, CollectionUpdate, Follower, ListOptions, WatchEvent};
 use skep_diagnosis::workload_of;
 use skep_reports::{FlowEvent, Peer};
 use skep_views::{PodDetails, View as _};
@@ -138,24 +139,39 @@ impl Pods {
     }
 }
 
-/// The cluster's pods, which are kept up to date; there are none if the user may not list them.
-pub(crate) async fn watch(client: &HttpClient) -> Arc<Mutex<Pods>> {
+/// The cluster's pods, which are kept up to date. If the user may not list them, those of the viewer's namespace, or none.
+pub(crate) async fn watch(viewer: &Viewer) -> Arc<Mutex<Pods>> {
     let pods = Arc::<Mutex<Pods>>::default();
-    let options = ListOptions { limit: PAGE, ..ListOptions::default() };
-    let follower = Follower::new(Arc::new(client.clone()), Collection::core("pods"), options);
+    let followers =
+        [Collection::core("pods"), Collection::core("pods").within(&*viewer.namespace)].map(|collection| {
+            Follower::new(
+                Arc::new(viewer.client.clone()),
+                collection,
+                ListOptions { limit: PAGE, ..ListOptions::default() },
+            )
+        });
     let (listed, is_listed) = oneshot::channel();
-    tokio::spawn(follow(follower, pods.clone(), listed));
+    tokio::spawn(follow(followers, pods.clone(), listed));
     let _ = tokio::time::timeout(FIRST_LIST, is_listed).await;
     pods
 }
 
 /// Applies all changes to `pods`. `listed` gets a message after the first list, or is dropped if the user may not read pods.
-async fn follow(mut follower: Follower, pods: Arc<Mutex<Pods>>, listed: oneshot::Sender<()>) {
+async fn follow(
+    [mut follower, narrower]: [Follower; 2],
+    pods: Arc<Mutex<Pods>>,
+    listed: oneshot::Sender<()>,
+) {
     let (mut listed, mut pages) = (Some(listed), Pods::default());
+    let mut narrower = Some(narrower);
     loop {
         let update = match follower.next_update().await {
             Ok(update) => update,
-            Err(status) if status.code == 403 => return,
+            Err(status) if status.code == 403 => {
+                let Some(next) = narrower.take() else { return };
+                follower = next;
+                continue;
+            }
             // The next call tries again.
             Err(_) => continue,
         };

@@ -24,10 +24,10 @@ pub(crate) fn prepare(pins: &Pins) -> Result<()> {
     Ok(())
 }
 
-/// See [`crate::Dataplane::edges`].
-pub(crate) fn read(pins: &Pins) -> Result<Vec<(EdgeKey, Edge)>> {
+/// The entries of `EDGES` or `DATAGRAMS`.
+pub(crate) fn read(pins: &Pins, map: &'static str) -> Result<Vec<(EdgeKey, Edge)>> {
     let mut edges = Vec::new();
-    batch::for_each::<EdgeKey, Edge>(pins, "EDGES", |key, edge| {
+    batch::for_each::<EdgeKey, Edge>(pins, map, |key, edge| {
         // Only the all-zero edge can be unused.
         if *edge != Edge::default() {
             edges.push((*key, *edge));
@@ -38,9 +38,11 @@ pub(crate) fn read(pins: &Pins) -> Result<Vec<(EdgeKey, Edge)>> {
 
 /// See [`crate::Dataplane::forget_edges`].
 pub(crate) fn forget(pins: &Pins, keys: &[EdgeKey]) -> Result<()> {
-    let mut edges = open_edges(pins)?;
+    let (mut edges, mut datagrams) = (open_edges(pins)?, open!(pins, "DATAGRAMS", HashMap));
     for key in keys.iter().filter(|key| **key != EdgeKey::default()) {
-        removed("EDGES", edges.remove(&Raw(*key)))?;
+        let (name, map) =
+            if key.is_of_datagrams() { ("DATAGRAMS", &mut datagrams) } else { ("EDGES", &mut edges) };
+        removed(name, map.remove(&Raw(*key)))?;
     }
     Ok(())
 }

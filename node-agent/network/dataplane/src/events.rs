@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use aya::maps::{Array, Map, MapData, RingBuf};
+use skep_abi::capture::DroppedPacket;
 use skep_abi::{Event, limits};
 
 use crate::batch;
@@ -19,6 +20,7 @@ pub struct Events {
     omissions: Array<MapData, u64>,
     /// The part of the omissions that was returned.
     reported: u64,
+    packets: Vec<DroppedPacket>,
     _reader: Reader,
 }
 
@@ -48,6 +50,7 @@ impl Events {
             records: MapData::from_pin(pins.map("EVENTS")).map_err(map_error("EVENTS"))?,
             omissions: open!(pins, "OMITTED", Array),
             reported: 0,
+            packets: Vec::new(),
             _reader: reader,
         };
         events.read(&mut drop)?;
@@ -64,15 +67,23 @@ impl Events {
         let fd = self.as_fd().try_clone_to_owned().map_err(syscall("dup", "EVENTS"))?;
         let records = MapData::from_fd(fd).and_then(|data| RingBuf::try_from(Map::RingBuf(data)));
         let mut records = records.map_err(map_error("EVENTS"))?;
+        self.packets = Vec::new();
         // At most a full buffer, even if the programs write faster than this reads.
         for _ in 0..limits::EVENTS as usize / size_of::<Event>() {
             let Some(record) = records.next() else { break };
             // Programs of an earlier version may have left records of another size.
             if record.len() == size_of::<Event>() {
                 each(batch::read(&record));
+            } else if record.len() == size_of::<DroppedPacket>() {
+                self.packets.push(batch::read(&record));
             }
         }
         Ok(())
+    }
+
+    /// The packets for [captures](crate::Dataplane::capture) that the last [`Events::read`] has found.
+    pub fn take_packets(&mut self) -> Vec<DroppedPacket> {
+        std::mem::take(&mut self.packets)
     }
 
     /// Number of events since the last call that are missing, because they were not read in time or exceeded a quota.

@@ -11,6 +11,7 @@
 mod accepted;
 mod attach;
 mod batch;
+mod capture;
 mod cleaner;
 mod config;
 mod connected;
@@ -82,6 +83,7 @@ pub mod trial;
 mod turns;
 mod uplinks;
 
+pub use capture::{Tap, Tapped};
 pub use cleaner::ConntrackCleanup;
 pub use config::{
     Config, Forwarding, Ipv4Cidr, Ipv6Cidr, LbMode, TcMode, Tunnel, TunnelSenders, Uplink, Uplinks, XdpMode,

@@ -57,6 +57,8 @@ pub(crate) const MAPS: &[&str] = &[
     "DOUBTS",
     "STREAMS",
     "EDGES",
+    "DATAGRAMS",
+    "CAPTURES",
     "EVENTS",
     "OMITTED",
     "HTTP_OMITTED",

@@ -117,10 +117,10 @@ pub(crate) fn list(pins: &Pins, maps: &Maps) -> Result<Vec<AttachedPod>> {
     Ok(out)
 }
 
-/// The records of the interfaces of a pod.
-pub(crate) fn records_of(maps: &Maps, namespace: &str, name: &str) -> Result<Vec<PodRecord>> {
+/// The interfaces of a pod, with their records.
+pub(crate) fn records_of(maps: &Maps, namespace: &str, name: &str) -> Result<Vec<(u32, PodRecord)>> {
     let is_of_pod = |record: &PodRecord| text(&record.namespace) == namespace && text(&record.name) == name;
-    Ok(maps.pods()?.into_iter().map(|(_, record)| record).filter(is_of_pod).collect())
+    Ok(maps.pods()?.into_iter().filter(|(_, record)| is_of_pod(record)).collect())
 }
 
 /// See [`crate::Dataplane::counters`].

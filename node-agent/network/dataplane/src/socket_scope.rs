@@ -58,7 +58,7 @@ pub(crate) fn translate_by_packet(
     }
     let records = pods::records_of(maps, pod.0, pod.1)?;
     let mut scope_maps = ScopeMaps::open(pins)?;
-    for record in records.iter().filter(|record| record.netns_cookie != 0) {
+    for (_, record) in records.iter().filter(|(_, record)| record.netns_cookie != 0) {
         if scope_maps.is_packet_client(record.netns_cookie)? != by_packet {
             scope_maps.set_packet_client(record.netns_cookie, by_packet)?;
         }

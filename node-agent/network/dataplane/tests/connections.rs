@@ -11,6 +11,8 @@ use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::time::Duration;
 
 use aya::maps::{HashMap, Map, MapData};
+use common::node::run;
+use common::packet::{Ip, Packet};
 use common::world::{NODE_PORT, Plan, V4, WAIT, ask, both, far_pod, node, service, tcp_server};
 use common::{sandboxed, wire};
 use nix::errno::Errno;
@@ -459,5 +461,45 @@ fn udp_sockets_of_pods_are_counted_once_for_each_backend() {
         let desired = EdgeKey { proto: proto::UDP, ..key(p.pods[0], (p.pods[1], 8080)) };
         assert_eq!((found, service.as_deref()), (desired, Some("default/web")));
         assert_eq!((edge.opened, edge.sent), (1, 0));
+    });
+}
+
+#[test]
+fn bytes_of_datagrams_are_counted_by_the_node_of_the_client_or_for_clients_outside() {
+    both(|sandbox, p| {
+        let node = node(sandbox, p, TcMode::Probe);
+        far_pod(&node, p);
+        let [near, server] = p.pods;
+        let socket = node.pods[1].run(move || UdpSocket::bind((server, 8080)).unwrap());
+        let clients = [(&node.pods[0], near), (&node.world, p.world), (&node.world, p.far_pod)];
+        for (netns, address) in clients {
+            let client = netns.run(move || UdpSocket::bind((address, 0)).unwrap());
+            [&client, &socket].iter().for_each(|one| one.set_read_timeout(WAIT).unwrap());
+            // The second one has fragments.
+            for len in [100, 3000] {
+                client.send_to(&vec![0; len], (server, 8080)).unwrap();
+                let (_, sender) = socket.recv_from(&mut [0; 8]).unwrap();
+                socket.send_to(&[0; 7], sender).unwrap();
+                assert_eq!(client.recv(&mut [0; 8]).unwrap(), 7);
+            }
+        }
+        run(sandbox, "skep_from_pod", node.veths[0], &Packet::ping(Ip::new(near, p.far_pod), 9));
+        run(sandbox, "skep_to_pod", node.veths[0], &Packet::pong(Ip::new(p.far_pod, near), 9));
+        let found = node
+            .dataplane
+            .datagrams()
+            .unwrap()
+            .into_iter()
+            .map(|(key, edge)| (key, edge.sent, edge.received));
+        let udp = |client| EdgeKey { proto: proto::UDP, ..key(client, (server, 8080)) };
+        let echo = EdgeKey {
+            proto: if near.is_ipv4() { proto::ICMP } else { proto::ICMPV6 },
+            ..key(near, (p.far_pod, 0))
+        };
+        let expected =
+            [(udp(near), 3100, 14), (udp(p.world), 3100, 14), (udp(p.far_pod), 0, 0), (echo, 8, 8)];
+        assert_eq!(BTreeSet::from_iter(found), expected.into());
+        node.dataplane.forget_edges(&expected.map(|(key, ..)| key)).unwrap();
+        assert_eq!(node.dataplane.datagrams().unwrap(), []);
     });
 }

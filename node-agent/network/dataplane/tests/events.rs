@@ -18,6 +18,9 @@ use nix::poll::{PollFd, PollFlags, poll};
 use skep_abi::{Addr, Event, EventKind, limits, quota};
 use skep_dataplane::{Config, Dataplane, DropReason, Events, Protocol, TcMode};
 
+/// More connections than the quota of their edge has.
+const FLOOD: usize = 50;
+
 /// Whether the file descriptor is readable.
 fn has_events(events: &Events) -> bool {
     poll(&mut [PollFd::new(events.as_fd(), PollFlags::POLLIN)], 0_u16).unwrap() == 1
@@ -55,26 +58,31 @@ fn failures_are_reported_within_quotas_while_nobody_watches() {
         drop(listener);
         client.read(&mut [0]).unwrap_err();
         let seen: Vec<_> = read(&mut events).iter().map(|event| (event.kind, event.reason)).collect();
-        assert_eq!(seen, [(EventKind::Failed as u8, 0), (EventKind::Closed as u8, Event::RESET)]);
+        let [failed, opened, closed] =
+            [EventKind::Failed, EventKind::Opened, EventKind::Closed].map(|kind| kind as u8);
+        assert_eq!(seen, [(failed, 0), (opened, 0), (closed, Event::RESET)]);
     });
 }
 
 #[test]
-fn connections_are_reported_only_while_somebody_watches() {
+fn connections_are_reported_within_quotas_and_all_while_somebody_watches() {
     both(|sandbox, p| {
         let node = node(sandbox, p, TcMode::Probe);
         sandbox.enter_cgroup();
-        let server = node.pods[1].run(move || tcp_server(p.pods[1], 8080, 3));
+        let server = node.pods[1].run(move || tcp_server(p.pods[1], 8080, 2 * FLOOD + 1));
         let connect = || node.pods[0].run(move || ask((p.pods[1], 8080).into(), 1000));
         let mut events = node.dataplane.events().unwrap();
         assert!(node.dataplane.events().is_err(), "two readers would each miss events");
-        connect();
-        assert!(!has_events(&events));
+        let began = Instant::now();
+        (0..FLOOD).for_each(|_| drop(connect()));
+        let (reported, periods) = (read(&mut events).len() as u64, began.elapsed().as_secs() + 2);
+        assert!((quota::PER_EDGE..=quota::PER_EDGE * periods).contains(&reported), "{reported}");
+        assert_eq!(events.take_omitted().unwrap(), 0, "no failure is missing");
         node.dataplane.watch_events(true).unwrap();
+        (0..FLOOD).for_each(|_| drop(connect()));
+        assert_eq!(read(&mut events).len(), 2 * FLOOD);
         connect();
         node.pods[0].run(move || TcpStream::connect((p.pods[1], 9)).unwrap_err());
-        node.dataplane.watch_events(false).unwrap();
-        connect();
         server.join().unwrap();
         assert!(has_events(&events));
         let seen = read(&mut events);
@@ -150,7 +158,7 @@ fn events_that_nobody_reads_in_time_are_counted() {
 }
 
 #[test]
-fn another_agent_keeps_the_edges_and_stops_the_events() {
+fn another_agent_keeps_the_edges_and_gets_only_new_events() {
     sandboxed(|sandbox| {
         let p: &'static Plan = &V4;
         let Node { dataplane, world: _world, pods, .. } = node(sandbox, p, TcMode::Probe);
@@ -167,9 +175,10 @@ fn another_agent_keeps_the_edges_and_stops_the_events() {
         let dataplane = Dataplane::open(config).unwrap();
         assert_eq!(dataplane.edges().unwrap(), before);
         let mut events = dataplane.events().unwrap();
+        assert_eq!(read(&mut events), []);
         connect();
         server.join().unwrap();
-        assert_eq!(read(&mut events), [], "neither old nor new ones");
+        assert_eq!(read(&mut events).len(), 2);
         assert_eq!(dataplane.edges().unwrap()[0].1.opened, 2);
     });
 }

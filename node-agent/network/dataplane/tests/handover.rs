@@ -20,7 +20,7 @@ use skep_dataplane::{Config, Dataplane, Error, Uplinks};
 const OLDER: u32 = skep_abi::LAYOUT - 1;
 
 /// The maps that the made-up layout before this one lacks.
-const LATER_MAPS: [&str; 27] = [
+const LATER_MAPS: [&str; 29] = [
     "SUBSTITUTES",
     "HELD_FRAGMENTS",
     "LOCAL_BACKENDS",
@@ -45,6 +45,8 @@ const LATER_MAPS: [&str; 27] = [
     "DOUBTS",
     "STREAMS",
     "EDGES",
+    "DATAGRAMS",
+    "CAPTURES",
     "EVENTS",
     "OMITTED",
     "HTTP_OMITTED",

@@ -98,7 +98,7 @@ impl Cgroups {
     }
 
     /// Mount point of a controller's hierarchy.
-    fn root(&self, controller: &str) -> Option<&Path> {
+    pub fn root(&self, controller: &str) -> Option<&Path> {
         if self.pure_v2() {
             return self.v2.as_deref();
         }

@@ -110,7 +110,7 @@ fn required_permission(method: &str, path: &str) -> (&'static str, Vec<&'static 
         "checkpoint" => vec!["checkpoint"],
         _ if path
             .strip_prefix('/')
-            .is_some_and(|path| skep_client::node_keys::TRAFFIC_PATHS.contains(&path)) =>
+            .is_some_and(|path| skep_client::traffic_paths::OF_NODE.contains(&path)) =>
         {
             vec!["traffic", "proxy"]
         }

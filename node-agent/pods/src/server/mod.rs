@@ -104,13 +104,18 @@ pub trait AgentEndpoints: Send + Sync + 'static {
     /// reached.
     async fn applied_endpoints(&self, revision: u64) -> u64;
 
-    /// Response of `/skep/edges`: who is connected to whom.
-    async fn edges(&self) -> Response<Body> {
+    /// Response of `/skep/edges`: who is connected to whom. With a namespace, only what its users may see.
+    async fn edges(&self, _namespace: Option<&str>) -> Response<Body> {
         not_found()
     }
 
-    /// Response of `/skep/flows` for these query parameters: connections and drops as they happen, or the failures that were kept.
-    async fn flows(&self, _query: &str) -> Response<Body> {
+    /// Response of `/skep/flows` for these query parameters: connections and drops as they happen, or their past.
+    async fn flows(&self, _query: &str, _namespace: Option<&str>) -> Response<Body> {
+        not_found()
+    }
+
+    /// The packets of a pod, for these query parameters.
+    async fn capture(&self, _namespace: &str, _pod: &str, _query: &str) -> Response<Body> {
         not_found()
     }
 
@@ -200,7 +205,8 @@ impl Server {
     async fn answer(&self, r: Request<Incoming>) -> Response<Body> {
         let path = r.uri().path().to_owned();
         let parts: Vec<&str> = path.trim_matches('/').split('/').collect();
-        let q = Query::parse(r.uri().query().unwrap_or_default());
+        let query = &r.uri().query().unwrap_or_default().to_owned();
+        let q = Query::parse(query);
         if !matches!(*r.method(), Method::GET | Method::POST) {
             return text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
         }
@@ -240,10 +246,13 @@ impl Server {
                 json(&tokio::task::spawn_blocking(move || extra.status()).await.unwrap_or_default())
             }
             ["skep", "endpoints"] => endpoints::answer(&*self.extra, &q).await,
-            ["skep", "edges"] => self.extra.edges().await,
-            ["skep", "flows"] => self.extra.flows(r.uri().query().unwrap_or_default()).await,
+            ["skep", "edges"] => self.extra.edges(None).await,
+            ["skep", "flows"] => self.extra.flows(query, None).await,
+            ["skep", "namespaces", ns, "edges"] => self.extra.edges(Some(ns)).await,
+            ["skep", "namespaces", ns, "flows"] => self.extra.flows(query, Some(ns)).await,
+            ["skep", "capture", ns, pod] => self.extra.capture(ns, pod, query).await,
             ["skep", "trace"] => {
-                let (extra, query) = (self.extra.clone(), r.uri().query().unwrap_or_default().to_owned());
+                let (extra, query) = (self.extra.clone(), query.clone());
                 match tokio::task::spawn_blocking(move || extra.trace(&query)).await {
                     Ok(Ok(report)) => json(&report),
                     Ok(Err(why)) => text(StatusCode::BAD_REQUEST, &format!("{why}\n")),

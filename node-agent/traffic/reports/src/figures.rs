@@ -23,6 +23,8 @@ pub enum Measure {
     Routed,
     /// DNS queries, without the attempts with domains of the search list.
     Lookups,
+    /// [Periods](crate::ThrottlingReport::periods) in which the server was stopped at its CPU limit. It has no client.
+    Throttling,
     /// A measure of a newer agent.
     #[default]
     #[serde(other)]
@@ -274,7 +276,12 @@ impl TrafficReport {
             )
         });
         let others = http.chain(calls).chain(operations).chain(turns).chain(routes);
-        edges.chain(
+        let throttled = self.throttled.iter().map(|one| {
+            let subject =
+                Subject { measure: Measure::Throttling, server: one.pod.clone(), ..Subject::default() };
+            (one.cgroup, subject, Figures { count: one.periods, ..Figures::default() })
+        });
+        edges.chain(throttled).chain(
             others
                 .chain(self.dns.iter().map(DnsReport::figures))
                 .map(|(subject, figures)| (0, subject, figures)),
@@ -282,12 +289,15 @@ impl TrafficReport {
     }
 }
 
-/// Response of `/skep/flows?since=SECONDS`: failures and drops that the node has kept.
+/// Response of `/skep/flows` for a [`crate::HistoryQuery`].
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct FlowHistory {
     /// In no order. One of the kind `omitted` has the number of those that were not kept.
     pub events: Vec<FlowEvent>,
+    /// The end of the period, if the query has one. Agents before version 0.5 ignore that, and answer for the present.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub until: Option<u32>,
     /// How far back the node can tell.
     pub kept_seconds: u64,
     /// With the parameter `step=SECONDS`: the figures of the same time.
@@ -295,19 +305,20 @@ pub struct FlowHistory {
     pub timeline: Option<Timeline>,
 }
 
-/// The figures of one node over time. Times are seconds before the response, so that the clocks of nodes do not matter.
+/// The figures of one node over time. Times are seconds before the end of the period, so that for the present the clocks of nodes do not
+/// matter.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Timeline {
     /// Name of the node.
     pub node: String,
-    /// The time of the response by the node's clock, which the events have, as an RFC 3339 timestamp.
+    /// The end of the period by the node's clock, which the events have, as an RFC 3339 timestamp.
     pub at: String,
     /// What the intervals have figures of, with the names of that time.
     pub subjects: Vec<Subject>,
-    /// The oldest one first. The first one may begin before the time that was asked for, or later if the node cannot tell.
+    /// The oldest one first. The first and the last one may reach beyond the period. Where the node cannot tell, there is none.
     pub intervals: Vec<Interval>,
-    /// The pods of the node whose requests and turns are counted now.
+    /// The pods of the node whose requests and turns are counted now; for a past period, those that have figures of them.
     pub counted: Vec<Peer>,
 }
 
@@ -324,9 +335,47 @@ pub struct Interval {
     /// Number of active subjects that are missing for lack of memory.
     #[serde(skip_serializing_if = "is_zero")]
     pub omitted: u64,
+    /// The seconds of it in which the agent did not run.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub missing: f64,
+}
+
+impl Interval {
+    /// The seconds in which the node has counted.
+    #[must_use]
+    pub fn known(&self) -> f64 {
+        (self.from - self.until - self.missing).max(0.0)
+    }
 }
 
 impl Timeline {
+    /// How far back the figures reach without a gap of more than `tolerated` seconds.
+    #[must_use]
+    pub fn unbroken(&self, tolerated: f64) -> f64 {
+        let mut reached = 0.0;
+        for interval in self.intervals.iter().rev() {
+            if interval.until - reached + interval.missing > tolerated {
+                break;
+            }
+            reached = interval.from;
+        }
+        reached
+    }
+
+    /// The seconds after the beginning of the first interval, within this age, in which the agent did not run. The time since the last
+    /// reading does not count.
+    #[must_use]
+    pub fn interruptions(&self, age: f64) -> f64 {
+        const LAST_READING: f64 = 5.0;
+        let end = self.intervals.last().map(|last| if last.until <= LAST_READING { last.until } else { 0.0 });
+        let starts = self.intervals.iter().skip(1).map(|next| next.from).chain(end);
+        let ends = self.intervals.iter().zip(starts).filter(|(_, next)| *next < age);
+        ends.map(|(one, next)| {
+            (one.until.min(age) - next).max(0.0) + if one.until < age { one.missing } else { 0.0 }
+        })
+        .sum()
+    }
+
     /// All figures, the oldest ones first.
     pub fn samples(&self) -> impl Iterator<Item = (&Interval, &Subject, &Figures)> {
         self.intervals.iter().flat_map(move |interval| {

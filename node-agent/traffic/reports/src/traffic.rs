@@ -35,6 +35,15 @@ pub struct Peer {
     pub domain: String,
 }
 
+impl Peer {
+    /// Whether only its address is known.
+    #[must_use]
+    pub fn is_nameless(&self) -> bool {
+        let names = [&self.pod, &self.workload, &self.node, &self.service, &self.domain];
+        !self.address.is_empty() && names.iter().all(|name| name.is_empty())
+    }
+}
+
 /// A Service that a client connected to.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
@@ -61,9 +70,9 @@ pub struct EdgeReport {
     pub service_id: u32,
     /// The server's port.
     pub port: u16,
-    /// `TCP` or `UDP`.
+    /// `TCP`, `UDP` or `ICMP`.
     pub protocol: String,
-    /// Connections that were established.
+    /// Connections that were established; for UDP, sockets that have chosen this backend of a Service.
     pub opened: u64,
     /// Connections that were refused or got no answer, also for lack of an endpoint.
     pub failed: u64,
@@ -103,6 +112,8 @@ pub struct TrafficReport {
     pub dns: Vec<DnsReport>,
     /// Connections that are counted in no edge, because the map was full.
     pub omitted: u64,
+    /// Their bytes, and those of datagrams that are in no edge.
+    pub omitted_bytes: u64,
     /// Connections that network policies have lately refused on this node.
     pub refusals: Vec<RefusalReport>,
     /// HTTP/1 requests to those pods of this node that ask for it.
@@ -122,11 +133,26 @@ pub struct TrafficReport {
     /// Requests that the gateway's pods on this node have routed.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub routes: Vec<RouteReport>,
+    /// The cgroups of this node's pods that have reached their CPU limit.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub throttled: Vec<ThrottlingReport>,
     /// The endpoints of the Service `default/kubernetes`.
     pub api_servers: Vec<SocketAddr>,
     /// The machines whose backends this node excludes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub excluded: Vec<UnreachablePeer>,
+}
+
+/// How often a pod, or one of its containers, has reached its CPU limit.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct ThrottlingReport {
+    /// The pod, without an address.
+    pub pod: Peer,
+    /// Tells the cgroups of the node apart.
+    pub cgroup: u32,
+    /// The periods of the kernel's scheduler in which it was stopped. Each has 100 ms.
+    pub periods: u64,
 }
 
 /// Calls of one client to one pod in one protocol.
@@ -265,7 +291,7 @@ pub struct FlowEvent {
     pub at: String,
     /// Name of the node that observed it.
     pub node: String,
-    /// `opened`, `failed`, `closed`, `dropped`, `dns`, or `omitted`.
+    /// `opened`, `failed`, `closed`, `dropped`, `dns`, or `omitted`; or `sum` for all traffic of both sides in some time.
     pub kind: String,
     /// The side that opened the connection, or asked.
     pub client: Peer,
@@ -308,6 +334,9 @@ pub struct FlowEvent {
     pub query: Option<DnsQuery>,
     /// For `omitted`: number of events that were not reported, because there were too many.
     pub omitted: u64,
+    /// For `sum`: what its bytes do not tell.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sum: Option<FlowSum>,
     /// For an event that was kept: the later ones that differ only in time, figures and the client's port.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub repeated: Option<Repetitions>,
@@ -330,6 +359,12 @@ impl FlowEvent {
         Self { at, kind: "omitted".to_owned(), omitted, ..Self::default() }
     }
 
+    /// Whether it is about a connection that was opened, or closed in the usual way.
+    #[must_use]
+    pub fn is_success(&self) -> bool {
+        matches!(self.kind.as_str(), "opened" | "closed") && self.reason.is_empty()
+    }
+
     /// When it happened last.
     #[must_use]
     pub fn until(&self) -> &str {
@@ -341,6 +376,18 @@ impl FlowEvent {
     pub fn times(&self) -> u64 {
         self.repeated.as_ref().map_or(1, |repeated| repeated.times.saturating_add(1))
     }
+}
+
+/// The connections of one client to one server in some time.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct FlowSum {
+    /// The end of that time, as [`FlowEvent::at`].
+    pub until: String,
+    /// Those that were established.
+    pub opened: u64,
+    /// Attempts that have failed.
+    pub failed: u64,
 }
 
 /// Events that are merged into an earlier one.

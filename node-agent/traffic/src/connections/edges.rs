@@ -7,6 +7,7 @@ use crate::connections::open_traffic::{EdgeCounts, OpenTraffic};
 use skep_abi::{Edge, EdgeKey, limits, proto};
 use skep_dataplane::OpenConnection;
 use skep_reports::{EdgeReport, ServiceName};
+use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -16,8 +17,6 @@ use std::time::Duration;
 const IDLE: Duration = Duration::from_secs(600);
 /// The shortest time: several readings, so that no connection is lost.
 const MIN_IDLE: Duration = Duration::from_secs(30);
-/// Half of the map.
-const HALF: u32 = limits::EDGES / 2;
 
 /// An edge as it was last read.
 struct NamedEdge {
@@ -73,6 +72,17 @@ fn new_counts(before: Option<&NamedEdge>, now: &Edge) -> EdgeCounts {
     EdgeCounts { edge, ..EdgeCounts::default() }
 }
 
+/// Moves the new bytes of UDP to the edge of the Service by which the client has chosen that server last, if there is one.
+fn move_datagrams(new: &mut HashMap<EdgeKey, EdgeCounts>, entries: &[(EdgeKey, Edge)]) {
+    let mut of_services =
+        Vec::from_iter(entries.iter().filter(|(key, _)| key.proto == proto::UDP && key.service != 0));
+    of_services.sort_by_key(|(_, edge)| Reverse(edge.last_seen));
+    for (key, _) in of_services {
+        let bytes = new.remove(&EdgeKey { service: 0, ..*key }).unwrap_or_default();
+        new.entry(*key).or_default().add(&bytes);
+    }
+}
+
 /// Updates who has an address of an edge. A pod that is gone keeps its edges until the next one with its address has traffic.
 fn update_owner(known: &mut Owner, found: Owner, has_traffic: bool) {
     let is_gone = match (&*known, &found) {
@@ -104,6 +114,7 @@ impl EdgeTable {
         let new = entries.iter().map(|(key, counts)| (*key, new_counts(before.get(key), counts)));
         let mut new: HashMap<EdgeKey, EdgeCounts> = new.collect();
         self.open.complete(&mut new, open);
+        move_datagrams(&mut new, &entries);
         let mut edges = HashMap::with_capacity(entries.len());
         for (key, counts) in entries {
             if key == EdgeKey::default() {
@@ -131,7 +142,7 @@ impl EdgeTable {
             }
             edge.total.add(&new);
             edge.counts = counts;
-            if new.open_rtts > 0 {
+            if new.open_rtts > 0 || (has_traffic && key.proto != proto::TCP) {
                 edge.used = now;
             }
             // A Service that was deleted keeps its name here.
@@ -150,15 +161,18 @@ impl EdgeTable {
         self.edges = Some(edges);
     }
 
-    /// Edges to remove from the map, so that there is room for new ones.
+    /// Edges to remove from their map, so that there is room for new ones.
     pub(super) fn idle(&self, now: Duration) -> Vec<EdgeKey> {
-        let Some(edges) = &self.edges else { return Vec::new() };
-        let room = limits::EDGES.saturating_sub(edges.len() as u32);
-        if room >= HALF {
-            return Vec::new();
+        let mut idle = Vec::new();
+        for (are_datagrams, size) in [(false, limits::EDGES), (true, limits::DATAGRAMS)] {
+            let edges = self.edges.iter().flatten().filter(|(key, _)| key.is_of_datagrams() == are_datagrams);
+            let (room, half) = (size.saturating_sub(edges.clone().count() as u32), size / 2);
+            if room < half {
+                let limit = (IDLE * room / half).max(MIN_IDLE);
+                idle.extend(edges.filter(|(_, edge)| edge.idle(now) >= limit).map(|(key, _)| *key));
+            }
         }
-        let limit = (IDLE * room / HALF).max(MIN_IDLE);
-        edges.iter().filter(|(_, edge)| edge.idle(now) >= limit).map(|(key, _)| *key).collect()
+        idle
     }
 
     /// Forgets edges that were removed from the map.
@@ -173,6 +187,11 @@ impl EdgeTable {
         self.omitted.opened + self.omitted.failed
     }
 
+    /// Bytes that are counted in no edge.
+    pub(super) fn omitted_bytes(&self) -> u64 {
+        self.omitted.sent + self.omitted.received
+    }
+
     /// The edges with a connection that is open, or was within this period.
     pub(super) fn used(&self, period: Duration, now: Duration) -> Vec<EdgeReport> {
         let is_used = |(key, edge): &(&EdgeKey, &NamedEdge)| {
@@ -183,9 +202,13 @@ impl EdgeTable {
         self.edges.iter().flatten().filter(is_used).map(|(key, edge)| edge.report(key, now)).collect()
     }
 
-    /// All edges, in no order.
+    /// All edges, in no order. Those of datagrams without bytes are counted by another node, or for a Service.
     pub(super) fn reports(&self, now: Duration) -> Vec<EdgeReport> {
-        self.edges.iter().flatten().map(|(key, edge)| edge.report(key, now)).collect()
+        let edges = self.edges.iter().flatten();
+        edges
+            .filter(|(key, edge)| !key.is_of_datagrams() || edge.total != EdgeCounts::default())
+            .map(|(key, edge)| edge.report(key, now))
+            .collect()
     }
 }
 
@@ -226,6 +249,8 @@ mod tests {
     use super::*;
     use crate::connections::metrics::{WorkloadPair, WorkloadTraffic};
     use skep_abi::Addr;
+
+    const HALF: u32 = limits::EDGES / 2;
 
     /// An edge from a pod of this node, or another client, to the pod `shop/api-7d9f8c6b5d-x2k4z`.
     fn key(client: &str, service: u32) -> EdgeKey {
@@ -379,6 +404,23 @@ mod tests {
         }
         assert_eq!(reader.sums.list()[0].1.retransmitted, 7, "the edge has begun again");
         assert_eq!(reader.table.used(IDLE, Duration::ZERO), []);
+    }
+
+    #[test]
+    fn bytes_of_datagrams_belong_to_their_service_and_are_reported_once() {
+        let mut reader = Reader::new();
+        let udp = |client, service| EdgeKey { proto: proto::UDP, ..key(client, service) };
+        let bytes = |sent| Edge { sent, last_seen: 1, ..Edge::default() };
+        let socket = (udp("10.244.0.5", 7), Edge { opened: 1, ..Edge::default() });
+        for sent in [5, 12] {
+            let others = [(udp("10.244.0.6", 0), bytes(3)), (udp("10.244.1.9", 0), bytes(0))];
+            reader.read(1, &[[socket, (udp("10.244.0.5", 0), bytes(sent))], others].concat());
+        }
+        let mut found = Vec::from_iter(
+            reader.reports().iter().map(|edge| (edge.service_id, edge.opened, edge.sent_bytes)),
+        );
+        found.sort_unstable();
+        assert_eq!(found, [(0, 0, 3), (7, 1, 12)]);
     }
 
     #[test]

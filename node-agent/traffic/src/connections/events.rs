@@ -32,7 +32,7 @@ pub(super) struct Clocks {
 
 impl Clocks {
     /// When the programs' clock showed this number of nanoseconds.
-    fn time_of(&self, nanos: u64) -> Timestamp {
+    pub(super) fn time_of(&self, nanos: u64) -> Timestamp {
         let age = self.monotonic.saturating_sub(Duration::from_nanos(nanos));
         self.now.checked_sub(age).unwrap_or(self.now)
     }

@@ -1,16 +1,19 @@
 //! The listeners of `/skep/flows`. Each has a limited backlog: one that is too slow misses events, and is told how many.
 
 use bytes::Bytes;
-use futures::Stream;
+use futures::{Stream, StreamExt as _};
 use jiff::Timestamp;
 use parking_lot::Mutex;
-use skep_reports::{EventLimit, FlowEvent};
+use skep_reports::{EventLimit, FlowEvent, Team};
+use std::sync::{Arc, Weak};
 use std::time::Instant;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{Notify, broadcast};
 
 /// Maximum number of listeners.
 const MAX_LISTENERS: usize = 32;
+/// Maximum numbers of those of one team, and of all teams.
+const MAX_OF_TEAMS: (usize, usize) = (4, MAX_LISTENERS / 2);
 /// Maximum number of lines that wait for a listener.
 const BACKLOG: usize = 1024;
 
@@ -36,6 +39,8 @@ pub(super) struct Flows {
     node: String,
     /// Lines of JSON; `None` ends the streams.
     lines: broadcast::Sender<Option<Bytes>>,
+    /// The teams of listeners that have one.
+    teams: Mutex<Vec<Weak<Team>>>,
     /// Notified of each new listener.
     joined: Notify,
     /// By [`FlowKind`].
@@ -61,6 +66,7 @@ impl Flows {
         Flows {
             node,
             lines: broadcast::Sender::new(BACKLOG),
+            teams: Mutex::default(),
             joined: Notify::new(),
             limits: Mutex::default(),
             began: Instant::now(),
@@ -77,23 +83,50 @@ impl Flows {
     ///
     /// # Errors
     /// When there are too many listeners, or the last streams have failed; then the next call tries again.
-    pub(super) fn listen(&self) -> Result<impl Stream<Item = Bytes> + Send + use<>, String> {
+    pub(super) fn listen(
+        &self,
+        team: Option<Team>,
+    ) -> Result<impl Stream<Item = Bytes> + Send + use<>, String> {
         if let Some(failure) = self.failure.lock().take() {
             return Err(failure);
         }
         if self.lines.receiver_count() >= MAX_LISTENERS {
             return Err(format!("{MAX_LISTENERS} clients already follow the connections of this node"));
         }
+        let team = team.map(|team| self.admit(team)).transpose()?;
         let listener = (self.lines.subscribe(), self.node.clone());
         self.joined.notify_one();
-        Ok(futures::stream::unfold(listener, |(mut lines, node)| async move {
+        let lines = futures::stream::unfold(listener, |(mut lines, node)| async move {
             let next = match lines.recv().await {
                 Ok(next) => next?,
                 Err(RecvError::Lagged(missed)) => line(&omission(&node, missed)),
                 Err(RecvError::Closed) => return None,
             };
             Some((next, (lines, node)))
+        });
+        Ok(lines.filter_map(move |next| {
+            std::future::ready(match &team {
+                Some(team) => serde_json::from_slice(&next)
+                    .ok()
+                    .and_then(|event| team.event(event))
+                    .map(|event| line(&event)),
+                None => Some(next),
+            })
         }))
+    }
+
+    /// Counts a listener of a team until the result is dropped.
+    fn admit(&self, team: Team) -> Result<Arc<Team>, String> {
+        let mut teams = self.teams.lock();
+        teams.retain(|one| one.strong_count() > 0);
+        let own = teams.iter().filter_map(Weak::upgrade).filter(|one| **one == team).count();
+        if own >= MAX_OF_TEAMS.0 || teams.len() >= MAX_OF_TEAMS.1 {
+            return Err("too many clients already follow the connections of single namespaces on this node"
+                .to_owned());
+        }
+        let team = Arc::new(team);
+        teams.push(Arc::downgrade(&team));
+        Ok(team)
     }
 
     /// Whether anybody listens.
@@ -149,7 +182,6 @@ impl Flows {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use futures::StreamExt;
 
     fn event(line: Option<Bytes>) -> FlowEvent {
         serde_json::from_slice(&line.unwrap()).unwrap()
@@ -158,8 +190,8 @@ mod tests {
     #[tokio::test]
     async fn slow_listeners_are_told_what_they_missed() {
         let flows = Flows::new("n1".to_owned());
-        let mut slow = Box::pin(flows.listen().unwrap());
-        let mut fast = Box::pin(flows.listen().unwrap());
+        let mut slow = Box::pin(flows.listen(None).unwrap());
+        let mut fast = Box::pin(flows.listen(None).unwrap());
         for port in 0..=BACKLOG {
             let client_port = u16::try_from(port).unwrap();
             flows.send(FlowEvent { client_port, ..FlowEvent::default() });
@@ -175,7 +207,7 @@ mod tests {
         let mut flows = Flows::new(String::new());
         // In its first second, it reports no omissions.
         flows.began -= std::time::Duration::from_secs(5);
-        let mut stream = Box::pin(flows.listen().unwrap());
+        let mut stream = Box::pin(flows.listen(None).unwrap());
         while flows.admits(FlowKind::Connection) {}
         assert!(flows.admits(FlowKind::Dropped) && flows.admits(FlowKind::Failure));
         flows.omit(4);
@@ -186,21 +218,42 @@ mod tests {
     #[tokio::test]
     async fn a_failure_ends_the_streams_and_is_told_to_the_next_listener() {
         let flows = Flows::new(String::new());
-        let mut stream = Box::pin(flows.listen().unwrap());
+        let mut stream = Box::pin(flows.listen(None).unwrap());
         flows.fail("no buffer".to_owned());
         assert_eq!(stream.next().await, None);
-        assert_eq!(flows.listen().err().as_deref(), Some("no buffer"));
-        assert!(flows.listen().is_ok(), "another attempt");
+        assert_eq!(flows.listen(None).err().as_deref(), Some("no buffer"));
+        assert!(flows.listen(None).is_ok(), "another attempt");
     }
 
     #[tokio::test]
     async fn the_number_of_listeners_is_limited() {
         let flows = Flows::new(String::new());
-        let mut streams: Vec<_> = (0..MAX_LISTENERS).map(|_| flows.listen().unwrap()).collect();
-        assert!(flows.listen().is_err());
+        let mut streams: Vec<_> = (0..MAX_LISTENERS).map(|_| flows.listen(None).unwrap()).collect();
+        assert!(flows.listen(None).is_err());
         streams.pop();
-        assert!(flows.listen().is_ok());
+        assert!(flows.listen(None).is_ok());
         drop(streams);
         assert!(!flows.has_listeners());
+    }
+
+    #[tokio::test]
+    async fn teams_get_only_their_events_and_leave_room_for_others() {
+        let flows = Flows::new(String::new());
+        let listen = |name: &str| flows.listen(Some(Team(name.into()))).map(Box::pin);
+        let mut streams = Vec::from_iter(std::iter::from_fn(|| listen("shop").ok()));
+        assert_eq!(streams.len(), MAX_OF_TEAMS.0);
+        for namespace in ["bank", "shop"] {
+            let client = skep_reports::Peer { namespace: namespace.into(), ..Default::default() };
+            flows.send(FlowEvent {
+                client,
+                policies: vec!["bank/a".into(), "bank/b".into()],
+                ..FlowEvent::default()
+            });
+        }
+        let first = event(streams[0].next().await);
+        assert_eq!((&*first.client.namespace, first.policies), ("shop", vec!["bank/*".to_owned()]));
+        streams.extend((0..).map_while(|number| listen(&number.to_string()).ok()));
+        assert_eq!(streams.len(), MAX_OF_TEAMS.1);
+        assert!(flows.listen(None).is_ok());
     }
 }

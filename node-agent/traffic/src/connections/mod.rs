@@ -2,10 +2,11 @@
 //!
 //! The eBPF programs count connections by client and server. `edges` has these counts as they were last read, with the traffic of open
 //! connections, `names` knows who has an address, and `sums` adds up by workload. `records` reads single connections and drops, `flows` sends
-//! them to listeners, and `history` keeps the failures. `dns` adds what the node's DNS server knows, and `dns_sums` adds that up. `domains`
+//! them to listeners. `dns` adds what the node's DNS server knows, and `dns_sums` adds that up. `domains`
 //! has the names of servers outside the cluster, and `seen` remembers for weeks which workloads were connected. `reports` joins all
-//! sums, and `timeline` keeps their course for an hour.
+//! sums, [`Past`] keeps their course and the events for a week, and `answers` serves all that.
 
+mod answers;
 mod dns;
 mod dns_metrics;
 mod dns_sums;
@@ -13,7 +14,6 @@ mod domains;
 mod edges;
 mod events;
 mod flows;
-mod history;
 mod metrics;
 mod names;
 mod open_traffic;
@@ -24,8 +24,9 @@ mod source;
 mod sums;
 #[cfg(test)]
 mod tests;
-mod timeline;
 
+use crate::capture::{Captures, DroppedPackets};
+use crate::throttling::Throttling;
 use anyhow::Context;
 use bytes::Bytes;
 use dns::DnsServer;
@@ -35,18 +36,14 @@ use domains::{Domains, Origin};
 use edges::EdgeTable;
 use events::Clocks;
 use flows::{FlowKind, Flows};
-use history::History;
-use hyper::StatusCode;
 use jiff::Timestamp;
 use metrics::workload_metrics;
 use names::Names;
-pub(crate) use names::workload;
 use nix::time::{ClockId, clock_gettime};
 use parking_lot::Mutex;
 pub use seen::FILE as SEEN_FILE;
 use seen::SeenRecords;
 use skep_agent_common::gateway::Gateways;
-use skep_agent_common::plain_http::{self, Answer};
 use skep_agent_common::status::{AgentStatus, Subject};
 use skep_agent_common::tasks;
 use skep_client::Informer;
@@ -54,6 +51,8 @@ use skep_client::PodCidrs;
 use skep_dataplane::Dataplane;
 use skep_dataplane::PodAttachment;
 use skep_dataplane::trace::{Direction, PodConnection};
+pub use skep_history::DIRECTORY as HISTORY_DIRECTORY;
+use skep_history::Past;
 use skep_metrics::Exposition;
 use skep_reports::{DnsReport, FlowEvent, OutsideName, Peer, SeenTraffic, ServiceName, TrafficReport};
 use source::ConnectionSource;
@@ -63,15 +62,16 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use sums::WorkloadSums;
-use timeline::LastHour;
 
-/// Interval between readings if nobody asks. Clients that end within it are named by what is known at its end.
+/// Interval between readings if nobody asks. They are at its multiples, so that all nodes end a minute together. Clients that end within it are named by what is known at its end.
 const PERIOD: Duration = Duration::from_secs(15);
 /// Minimum interval between other readings, whatever the number of readers: less than the two seconds after which a service map asks again.
 const MIN_INTERVAL: Duration = Duration::from_millis(1500);
 /// How long the first reading waits for the pods that an earlier agent has attached. If their open connections were found later, all of
 /// their traffic would count as new.
 const ADOPTION: Duration = Duration::from_secs(10);
+/// How long an agent that exits waits for its history to be written.
+const LAST_SAVE: Duration = Duration::from_secs(2);
 /// Pause after a failure to read records, with listeners and without.
 const RETRY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 
@@ -109,10 +109,12 @@ pub struct Settings {
     pub policies: PolicyNames,
     /// Requests, for `/skep/edges`.
     pub requests: Arc<dyn RequestSource>,
-    /// The directory for the connections that were seen.
+    /// The directory for the history, and for the connections that were seen.
     pub data_dir: PathBuf,
     /// The pods whose requests by route are in `/skep/edges`.
     pub gateways: Gateways,
+    /// None on a machine without the CPU controller.
+    pub throttling: Option<Throttling>,
 }
 
 /// The objects from which addresses get their names.
@@ -139,17 +141,22 @@ struct Shared {
     /// None until the names of the cluster are known.
     readings: Mutex<Option<Readings>>,
     /// The last response of `/skep/edges`, which all its readers share, and its time. It has some megabytes if the map is full.
-    /// Held while a report is made, so that reports reach `last_hour` in order.
+    /// Held while a report is made, so that reports reach `past` in order.
     response: tokio::sync::Mutex<Option<(Instant, Bytes)>>,
     flows: Flows,
-    history: Mutex<History>,
-    last_hour: Mutex<LastHour>,
+    past: Past,
+    /// Notified when a minute may have ended.
+    recorded: tokio::sync::Notify,
+    dropped: DroppedPackets,
     /// Held while a response is made of the history or the records, which takes some megabytes, and while the records are saved.
     history_reader: tokio::sync::Mutex<()>,
+    /// Held by a team while it waits for `history_reader` or makes a report, so that all teams together delay others only once.
+    team_reader: tokio::sync::Mutex<()>,
     dns: DnsServer,
     policies: PolicyNames,
     requests: Arc<dyn RequestSource>,
     gateways: Gateways,
+    throttling: Option<Throttling>,
     domains: Mutex<Domains>,
     seen: Mutex<SeenRecords>,
     status: AgentStatus,
@@ -192,7 +199,26 @@ impl Traffic {
         let shared = Arc::new(Shared::new(settings, dataplane.clone(), status));
         tasks::spawn(shared.clone().follow(informers));
         tasks::spawn(shared.clone().publish());
+        tasks::spawn(shared.clone().save_regularly());
         Traffic(shared)
+    }
+
+    /// Serves captures, which get the dropped packets from here.
+    #[must_use]
+    pub fn captures(&self, dataplane: &Arc<Dataplane>) -> Captures {
+        Captures::new(dataplane.clone(), self.0.dropped.clone())
+    }
+
+    /// Writes the traffic of the present minute, unless that takes long.
+    pub async fn before_exit(&self) {
+        let save = async {
+            self.0.keep_failed_queries().await;
+            self.0.keep_figures(Duration::ZERO).await?;
+            self.0.save(true).await
+        };
+        if let Ok(Err(error)) = tokio::time::timeout(LAST_SAVE, save).await {
+            tracing::debug!("{error:#}");
+        }
     }
 
     /// Metrics by workload. Blocks for some milliseconds.
@@ -202,60 +228,18 @@ impl Traffic {
         lists.map(|(traffic, dns)| workload_metrics(&traffic).and(dns_metrics(&dns))).unwrap_or_default()
     }
 
-    /// Response of `/skep/edges`.
-    pub async fn edges(&self) -> Answer {
-        json(self.0.clone().encoded_report(MIN_INTERVAL).await)
-    }
-
-    /// Response of `/skep/flows` for these query parameters: a stream, with `since` the failures that were kept and with `step` also the
-    /// figures, or with `seen` the connections between workloads.
-    pub async fn flows(&self, query: &str) -> Answer {
-        if query.split('&').any(|parameter| parameter.split('=').next() == Some("seen")) {
-            return json(self.0.clone().encoded_seen().await.map(Bytes::from));
-        }
-        match (seconds(query, "since"), seconds(query, "step")) {
-            (Err(why), _) | (_, Err(why)) => plain_http::text(StatusCode::BAD_REQUEST, &why),
-            (Ok(Some(since)), Ok(step)) => {
-                json(self.0.clone().encoded_history(since, step).await.map(Bytes::from))
-            }
-            (Ok(None), _) => match self.listen() {
-                Ok(lines) => plain_http::stream("application/x-ndjson", lines),
-                Err(why) => unavailable(&why),
-            },
-        }
-    }
-
     /// Events from now on, as lines of JSON.
     ///
     /// # Errors
     /// When there are too many listeners, or the last streams have failed.
     pub fn listen(&self) -> Result<impl futures::Stream<Item = Bytes> + Send + use<>, String> {
-        self.0.flows.listen()
+        self.0.flows.listen(None)
     }
-}
-
-/// The value of a query parameter, if it is present.
-fn seconds(query: &str, name: &str) -> Result<Option<Duration>, String> {
-    let text = query.split('&').find_map(|parameter| parameter.strip_prefix(name)?.strip_prefix('='));
-    let number = text.map(str::parse::<u32>).transpose();
-    let number = number.map_err(|_| format!("{name} must be a number of seconds, such as 600\n"))?;
-    Ok(number.map(|seconds| Duration::from_secs(seconds.into())))
-}
-
-fn json(encoded: anyhow::Result<Bytes>) -> Answer {
-    match encoded {
-        Ok(body) => plain_http::answer(StatusCode::OK, "application/json", body),
-        Err(error) => unavailable(&format!("{error:#}")),
-    }
-}
-
-fn unavailable(why: &str) -> Answer {
-    plain_http::text(StatusCode::SERVICE_UNAVAILABLE, &format!("{why}\n"))
 }
 
 impl Shared {
     fn new(settings: Settings, source: Arc<dyn ConnectionSource>, status: AgentStatus) -> Self {
-        let Settings { node, pods, dns, policies, requests, data_dir, gateways } = settings;
+        let Settings { node, pods, dns, policies, requests, data_dir, gateways, throttling } = settings;
         let mut domains = Domains::default();
         let seen = SeenRecords::open(&data_dir, pods.clone(), &mut domains, Timestamp::now().as_second());
         Shared {
@@ -265,13 +249,16 @@ impl Shared {
             readings: Mutex::default(),
             response: tokio::sync::Mutex::default(),
             flows: Flows::new(node),
-            history: Mutex::default(),
-            last_hour: Mutex::default(),
+            past: Past::new(&data_dir),
+            recorded: tokio::sync::Notify::new(),
+            dropped: DroppedPackets::default(),
+            team_reader: tokio::sync::Mutex::default(),
             history_reader: tokio::sync::Mutex::default(),
             dns: DnsServer { address: dns },
             policies,
             requests,
             gateways,
+            throttling,
             domains: Mutex::new(domains),
             seen: Mutex::new(seen),
             status,
@@ -415,10 +402,8 @@ impl Shared {
     /// Moves the failed lookups from the DNS server to the history.
     async fn keep_failed_queries(&self) {
         for mut event in self.dns.take_failures().await.unwrap_or_default() {
-            let address = event.client.address.parse();
-            let client = address.map(|address| sums::label(&self.names.lock().owner(address)));
             self.name_query(&mut event);
-            self.history.lock().add(client.unwrap_or_default(), &event);
+            self.past.add(&event);
         }
     }
 
@@ -483,10 +468,10 @@ impl Shared {
         *self.readings.lock() = Some(first.unwrap_or_default());
         loop {
             self.keep_failed_queries().await;
-            self.history.lock().expire(Timestamp::now());
             let dns = self.dns.clients().await;
             // First, while deleted pods have names. The next reading reports a failure.
             let _ = self.keep_figures(Duration::ZERO).await;
+            self.recorded.notify_one();
             let shared = self.clone();
             let read = tokio::task::spawn_blocking(move || shared.read_all(dns, MIN_INTERVAL)).await;
             let turn = self.history_reader.lock().await;
@@ -500,7 +485,25 @@ impl Shared {
             self.status.set_problems(Subject::Traffic, problem.into_iter().collect());
             // Nobody has asked for it for a while.
             drop(self.response.lock().await.take_if(|(at, _)| at.elapsed() >= PERIOD));
-            tokio::time::sleep(PERIOD).await;
+            let passed = Timestamp::now().as_millisecond().unsigned_abs() % PERIOD.as_millis() as u64;
+            tokio::time::sleep(
+                PERIOD.saturating_sub(Duration::from_millis(passed)) + Duration::from_millis(1),
+            )
+            .await;
+        }
+    }
+
+    async fn save(self: &Arc<Self>, is_last: bool) -> anyhow::Result<()> {
+        let shared = self.clone();
+        tokio::task::spawn_blocking(move || shared.past.save(is_last)).await?
+    }
+
+    /// Apart from the readings, which a disk must not delay.
+    async fn save_regularly(self: Arc<Self>) {
+        loop {
+            self.recorded.notified().await;
+            let problem = self.save(false).await.err().map(|error| format!("{error:#}"));
+            self.status.set_problems(Subject::TrafficHistory, problem.into_iter().collect());
         }
     }
 
@@ -509,7 +512,6 @@ impl Shared {
         loop {
             let Err(error) = self.publish_events().await;
             tracing::warn!(error = format!("{error:#}"), "cannot follow connections");
-            self.history.lock().began = None;
             self.flows.fail(format!("{error:#}"));
             tokio::time::sleep(RETRY.0).await;
             let _ = tokio::time::timeout(RETRY.1, self.flows.wanted()).await;

@@ -1,11 +1,11 @@
-//! Reads the records of the eBPF programs in batches, and adds what is not in them. The programs write failures and drops always, and
-//! all other records while somebody listens.
+//! Reads the records of the eBPF programs in batches, and adds what is not in them. The programs write all of them while somebody
+//! listens, and otherwise those within their quotas.
 
 use super::Refusal;
 use super::events::{self, Clocks};
 use super::flows::FlowKind;
 use super::source::{ConnectionSource, EventReader};
-use super::{Shared, read_clocks, service_name, sums};
+use super::{Shared, read_clocks, service_name};
 use anyhow::Context;
 use parking_lot::Mutex;
 use skep_abi::{DropReason, Event};
@@ -58,10 +58,10 @@ struct RecordConverter {
 }
 
 impl RecordConverter {
-    /// Sends the waiting records to the listeners, and keeps the failures among them. Returns whether there was any. Blocks.
+    /// Sends the waiting records to the listeners, and keeps them. Returns whether there was any. Blocks.
     fn publish(&mut self, records: &mut dyn EventReader) -> anyhow::Result<bool> {
         let (shared, clocks) = (self.shared.clone(), read_clocks()?);
-        let Shared { flows, history, names, .. } = &*shared;
+        let Shared { flows, past, dropped, .. } = &*shared;
         let is_live = flows.has_listeners();
         let (mut has_read, mut omitted_failures) = (false, 0);
         self.services.clear();
@@ -73,17 +73,18 @@ impl RecordConverter {
             if is_live && !flows.admits(kind) {
                 omitted_failures += u64::from(is_failure);
             } else if let Some(event) = self.event(&record, &clocks) {
-                if is_failure {
-                    let client = sums::label(&names.lock().owner(record.edge.client.into()));
-                    history.lock().add(client, &event);
-                }
+                past.add(&event);
                 if is_live {
                     flows.send(event);
                 }
             }
         })?;
         let omitted = records.take_omitted()?;
-        history.lock().omit(omitted + omitted_failures, clocks.now);
+        past.omit(omitted + omitted_failures, clocks.now);
+        for packet in records.take_packets() {
+            has_read = true;
+            dropped.send(clocks.time_of(packet.at), packet);
+        }
         if is_live {
             flows.omit(omitted);
             flows.report_omitted();
@@ -173,7 +174,6 @@ impl Shared {
     /// Publishes records, and DNS queries while somebody listens.
     pub(super) async fn publish_events(self: &Arc<Self>) -> anyhow::Result<Infallible> {
         let records = Records::open(self.clone()).context("cannot open the records of connections")?;
-        self.history.lock().began = Some(read_clocks()?.now);
         loop {
             tokio::select! {
                 failed = records.follow(PAUSE) => return failed,

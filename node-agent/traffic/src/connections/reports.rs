@@ -1,10 +1,11 @@
-//! Joins the sums of connections, requests, lookups and gateways in a report with names, and adds each report to the last hour.
+//! Joins the sums of connections, requests, lookups and gateways in a report with names, and adds each report to the past.
 
-use super::{MIN_INTERVAL, Shared, name, read_clocks};
+use super::{Shared, name, read_clocks};
+use crate::throttling::Throttling;
 use anyhow::Context as _;
 use bytes::Bytes;
-use jiff::{SignedDuration, Timestamp};
-use skep_reports::{CallReport, DnsReport, RouteReport, Timeline, TrafficReport, UnreachablePeer};
+use jiff::Timestamp;
+use skep_reports::{CallReport, DnsReport, RouteReport, TrafficReport, UnreachablePeer};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -24,17 +25,16 @@ impl Shared {
         Ok(report)
     }
 
-    /// Brings the last hour up to date, unless it is younger than this.
+    /// Brings the past up to date, unless its last figures are younger than this.
     pub(super) async fn keep_figures(self: &Arc<Self>, max_age: Duration) -> anyhow::Result<()> {
         let _turn = self.response.lock().await;
-        let (now, read) = (read_clocks()?.monotonic, self.last_hour.lock().read);
-        if read.is_none_or(|read| now.saturating_sub(read) >= max_age) {
+        if self.past.age(Timestamp::now()).is_none_or(|age| age >= max_age) {
             self.new_report().await?;
         }
         Ok(())
     }
 
-    /// Reads everything anew, and adds it to the last hour.
+    /// Reads everything anew, and adds it to the past.
     async fn new_report(self: &Arc<Self>) -> anyhow::Result<TrafficReport> {
         let gateways = (self.gateways)();
         let routes = futures::future::join_all(gateways.iter().map(|gateway| gateway.routes()));
@@ -43,8 +43,8 @@ impl Shared {
         let read = move || {
             // The edges are read anew: their time is also that of the requests, from which clients compute rates.
             let report = shared.report(dns.unwrap_or_default(), routes.concat(), Duration::ZERO)?;
-            let mut last_hour = shared.last_hour.lock();
-            last_hour.record(&report, read_clocks()?.monotonic);
+            let clocks = read_clocks()?;
+            shared.past.record(&report, clocks.now, clocks.monotonic);
             Ok(report)
         };
         tokio::task::spawn_blocking(read).await?
@@ -59,7 +59,8 @@ impl Shared {
     ) -> anyhow::Result<TrafficReport> {
         let clocks = read_clocks()?;
         let mut report = TrafficReport { dns, routes, ..self.requests.report(clocks.monotonic) };
-        report.refusals = self.history.lock().refusals(clocks.now);
+        report.refusals = self.past.refusals(clocks.now);
+        report.throttled = self.throttling.iter().flat_map(Throttling::read).collect();
         self.add_names(&mut report);
         let http = report.calls.extract_if(.., |calls| calls.protocol == CallReport::HTTP);
         report.http = http.map(|calls| calls.sums).collect();
@@ -71,7 +72,8 @@ impl Shared {
                 (report.at, report.edges) =
                     (format!("{:.6}", last.now), readings.edges.reports(last.monotonic));
             }
-            report.omitted = readings.edges.omitted();
+            (report.omitted, report.omitted_bytes) =
+                (readings.edges.omitted(), readings.edges.omitted_bytes());
         })?;
         let TrafficReport { edges, refusals, turns, .. } = &mut report;
         let (edges, refusals) = (edges.iter_mut(), refusals.iter_mut());
@@ -94,32 +96,5 @@ impl Shared {
         let names = self.names.lock();
         peers.for_each(|peer| name(peer, &names));
         *api_servers = names.api_servers();
-    }
-
-    /// The failures and drops of this time before now as JSON, and with `step` the figures.
-    pub(super) async fn encoded_history(
-        self: Arc<Self>,
-        since: Duration,
-        step: Option<Duration>,
-    ) -> anyhow::Result<Vec<u8>> {
-        let _turn = self.history_reader.lock().await;
-        self.keep_failed_queries().await;
-        if step.is_some() {
-            self.keep_figures(MIN_INTERVAL).await?;
-        }
-        let shared = self.clone();
-        let encode = move || {
-            let (node, now, monotonic) = (shared.flows.node(), Timestamp::now(), read_clocks()?.monotonic);
-            let mut history =
-                shared.history.lock().report(since.try_into().unwrap_or(SignedDuration::MAX), now);
-            history.events.iter_mut().for_each(|event| event.node = node.to_owned());
-            history.timeline = step.map(|step| Timeline {
-                node: node.to_owned(),
-                at: format!("{now:.6}"),
-                ..shared.last_hour.lock().timeline(since, step, monotonic)
-            });
-            serde_json::to_vec(&history).context("cannot encode the events")
-        };
-        tokio::task::spawn_blocking(encode).await?
     }
 }

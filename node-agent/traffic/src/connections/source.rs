@@ -1,5 +1,6 @@
 //! The dataplane as this module uses it.
 
+use skep_abi::capture::DroppedPacket;
 use skep_abi::{Edge, EdgeKey, Event};
 use skep_dataplane::{AttachedPod, Dataplane, Events, OpenConnection, Result};
 use std::collections::BTreeSet;
@@ -9,7 +10,7 @@ use std::os::fd::AsFd;
 /// Counters and records of connections. All methods block, for some milliseconds at most; the first call of
 /// [`ConnectionSource::open_connections`] for a part of a second on a node with many pods.
 pub(super) trait ConnectionSource: Send + Sync + 'static {
-    /// See [`Dataplane::edges`].
+    /// [`Dataplane::edges`] and [`Dataplane::datagrams`].
     fn edges(&self) -> Result<Vec<(EdgeKey, Edge)>>;
     /// See [`Dataplane::open_connections`].
     fn open_connections(&self, edges: &[(EdgeKey, Edge)]) -> Result<Vec<OpenConnection>>;
@@ -35,11 +36,13 @@ pub(super) trait EventReader: AsFd + Send {
     fn read(&mut self, each: &mut dyn FnMut(Event)) -> Result<()>;
     /// See [`Events::take_omitted`].
     fn take_omitted(&mut self) -> Result<u64>;
+    /// See [`Events::take_packets`].
+    fn take_packets(&mut self) -> Vec<DroppedPacket>;
 }
 
 impl ConnectionSource for Dataplane {
     fn edges(&self) -> Result<Vec<(EdgeKey, Edge)>> {
-        Dataplane::edges(self)
+        Ok([Dataplane::edges(self)?, self.datagrams()?].concat())
     }
 
     fn open_connections(&self, edges: &[(EdgeKey, Edge)]) -> Result<Vec<OpenConnection>> {
@@ -82,5 +85,9 @@ impl EventReader for Events {
 
     fn take_omitted(&mut self) -> Result<u64> {
         Events::take_omitted(self)
+    }
+
+    fn take_packets(&mut self) -> Vec<DroppedPacket> {
+        Events::take_packets(self)
     }
 }

@@ -3,11 +3,12 @@ use super::source::EventReader;
 use super::*;
 use futures::StreamExt;
 use http_body_util::BodyExt;
-use jiff::SignedDuration;
+use hyper::StatusCode;
 use serde_json::json;
 use skep_abi::{DropReason, Edge, EdgeKey, Event, EventKind, proto};
+use skep_agent_common::plain_http;
 use skep_dataplane::{AttachedPod, Error, OpenConnection, PodAttachment, Result};
-use skep_reports::{CallReport, FlowHistory, Measure, UnreachablePeer};
+use skep_reports::{CallReport, FlowHistory, HistoryQuery, Measure, UnreachablePeer};
 use std::collections::VecDeque;
 use std::io::{Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
@@ -40,6 +41,10 @@ impl EventReader for Reader {
 
     fn take_omitted(&mut self) -> Result<u64> {
         Ok(self.0.omitted.swap(0, Ordering::SeqCst))
+    }
+
+    fn take_packets(&mut self) -> Vec<skep_abi::capture::DroppedPacket> {
+        Vec::new()
     }
 }
 
@@ -167,6 +172,7 @@ fn start(dns: Option<SocketAddr>) -> (Arc<Maps>, Traffic) {
         requests: Arc::new(OneClient),
         data_dir: "/nonexistent".into(),
         gateways: Arc::new(Vec::new),
+        throttling: None,
     };
     let shared = Shared::new(settings, maps.clone(), AgentStatus::default());
     *shared.names.lock() = cluster();
@@ -190,10 +196,10 @@ fn event(line: Option<bytes::Bytes>) -> FlowEvent {
 }
 
 #[tokio::test]
-async fn connections_are_reported_only_while_somebody_listens() {
+async fn all_connections_are_reported_while_somebody_listens() {
     let (maps, traffic) = start(None);
     tokio::spawn(traffic.0.clone().publish());
-    let mut lines = Box::pin(traffic.0.flows.listen().unwrap());
+    let mut lines = Box::pin(traffic.0.flows.listen(None).unwrap());
     maps.until_watched(true).await;
     maps.write(record(EventKind::Opened, 2));
     let opened = event(lines.next().await);
@@ -214,7 +220,7 @@ async fn listeners_are_told_what_the_programs_omitted() {
     let (maps, traffic) = start(None);
     maps.records.omitted.store(5, Ordering::SeqCst);
     tokio::spawn(traffic.0.clone().publish());
-    let omission = event(Box::pin(traffic.0.flows.listen().unwrap()).next().await);
+    let omission = event(Box::pin(traffic.0.flows.listen(None).unwrap()).next().await);
     assert_eq!((omission.kind.as_str(), omission.omitted), ("omitted", 5));
 }
 
@@ -223,10 +229,10 @@ async fn listeners_learn_why_there_are_no_events() {
     let (maps, traffic) = start(None);
     maps.is_broken.store(true, Ordering::SeqCst);
     tokio::spawn(traffic.0.clone().publish());
-    let response = traffic.flows("").await;
+    let response = traffic.flows("", None).await;
     assert_eq!(response.status(), StatusCode::OK);
     assert!(response.into_body().collect().await.unwrap().to_bytes().is_empty());
-    let response = traffic.flows("").await;
+    let response = traffic.flows("", None).await;
     assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE);
     let text = response.into_body().collect().await.unwrap().to_bytes();
     assert!(String::from_utf8_lossy(&text).contains("no buffer"), "{text:?}");
@@ -260,7 +266,14 @@ async fn failures_are_kept_without_a_listener_and_with_the_names_of_their_time()
     let at = read_clocks().unwrap().monotonic.as_nanos() as u64;
     maps.records.omitted.store(5, Ordering::SeqCst);
     tokio::spawn(traffic.0.clone().publish());
-    let kept = || traffic.0.history.lock().report(SignedDuration::MAX, Timestamp::now()).events.len();
+    let kept = || {
+        traffic
+            .0
+            .past
+            .answer(&HistoryQuery { since: 600, ..Default::default() }, None, Timestamp::now())
+            .events
+            .len()
+    };
     let until_kept = async |events: usize| {
         skep_testing::wait::until("the events are kept", async || kept() >= events).await;
     };
@@ -274,7 +287,7 @@ async fn failures_are_kept_without_a_listener_and_with_the_names_of_their_time()
     until_kept(3).await;
     assert!(!maps.is_watched.load(Ordering::SeqCst));
     replace_pod(&mut traffic.0.names.lock(), "db-1");
-    let body = traffic.flows("since=600").await.into_body().collect().await.unwrap().to_bytes();
+    let body = traffic.flows("since=600", None).await.into_body().collect().await.unwrap().to_bytes();
     let history: FlowHistory = serde_json::from_slice(&body).unwrap();
     let text = |e: &FlowEvent| format!("{} {} {} {} {}", e.node, e.kind, e.client.pod, e.times(), e.omitted);
     let expected = ["n1 dropped db-0 2 0", "n1 failed db-0 1 0", "n1 dns db-1 1 0", "n1 omitted  1 5"];
@@ -286,7 +299,7 @@ async fn failures_are_kept_without_a_listener_and_with_the_names_of_their_time()
         ["shop/3-egress"]
     );
     for wrong in ["since=", "since=10m", "since=-1", "since=1&step=x", "since=99999999999999999999"] {
-        assert_eq!(traffic.flows(wrong).await.status(), StatusCode::BAD_REQUEST, "{wrong}");
+        assert_eq!(traffic.flows(wrong, None).await.status(), StatusCode::BAD_REQUEST, "{wrong}");
     }
 }
 
@@ -294,7 +307,7 @@ async fn failures_are_kept_without_a_listener_and_with_the_names_of_their_time()
 async fn queries_are_events_of_the_pods_that_asked() {
     let (_maps, traffic) = start(Some(dns_server().await));
     tokio::spawn(traffic.0.clone().publish());
-    let query = event(Box::pin(traffic.0.flows.listen().unwrap()).next().await);
+    let query = event(Box::pin(traffic.0.flows.listen(None).unwrap()).next().await);
     assert_eq!((query.kind.as_str(), query.client.pod.as_str()), ("dns", "db-0"));
     assert_eq!((query.server.node.as_str(), query.query.unwrap().name.as_str()), ("n1", "a"));
 }
@@ -302,7 +315,7 @@ async fn queries_are_events_of_the_pods_that_asked() {
 #[tokio::test]
 async fn report_has_edges_and_dns_clients_with_names() {
     let (maps, traffic) = start(Some(dns_server().await));
-    let response = traffic.edges().await;
+    let response = traffic.edges(None).await;
     assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE, "the cluster's objects are not known yet");
     assert_eq!(traffic.metrics().into_text(), "");
     *traffic.0.readings.lock() = Some(Readings::default());
@@ -310,7 +323,7 @@ async fn report_has_edges_and_dns_clients_with_names() {
     maps.edges.lock().push((key, Edge { opened: 3, ..Edge::default() }));
     let lost = UnreachablePeer { excluded_since: Some(String::new()), ..UnreachablePeer::default() };
     traffic.0.status.set_unreachable(vec![UnreachablePeer::default(), lost.clone()]);
-    let response = traffic.edges().await;
+    let response = traffic.edges(None).await;
     assert_eq!(response.status(), StatusCode::OK);
     let body = response.into_body().collect().await.unwrap().to_bytes();
     let report: TrafficReport = serde_json::from_slice(&body).unwrap();
@@ -398,7 +411,7 @@ fn several_readers_share_a_reading() {
 }
 
 #[tokio::test]
-async fn figures_of_the_last_hour_have_names_and_come_only_on_request() {
+async fn past_figures_have_names_and_come_only_on_request() {
     let (maps, traffic) = start(None);
     *traffic.0.readings.lock() = Some(Readings::default());
     for failed in [4, 7] {
@@ -406,7 +419,7 @@ async fn figures_of_the_last_hour_have_names_and_come_only_on_request() {
         traffic.0.keep_figures(Duration::ZERO).await.unwrap();
     }
     let timeline = async |query| {
-        let body = traffic.flows(query).await.into_body().collect().await.unwrap().to_bytes();
+        let body = traffic.flows(query, None).await.into_body().collect().await.unwrap().to_bytes();
         serde_json::from_slice::<FlowHistory>(&body).unwrap().timeline
     };
     assert_eq!(timeline("since=600").await, None);

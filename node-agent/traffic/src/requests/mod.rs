@@ -4,11 +4,11 @@
 //! They stay attached while the agent restarts, and what they report meanwhile waits in a buffer. `pods` knows the pods, and `cgroups`
 //! finds their cgroups.
 
-mod cgroups;
 mod counting;
 mod pods;
 mod turns;
 
+use crate::cgroups;
 use crate::connections::RequestSource;
 use crate::requests::counting::{Interest, Requests, ServerPod};
 use nix::time::{ClockId, clock_gettime};

@@ -1,7 +1,7 @@
 //! The pods whose requests are counted. Pure: no clock or I/O.
 
-use crate::connections::workload;
 use crate::requests::counting::{Patterns, ServerPod, ServerWorkload};
+use crate::workload::workload;
 use foldhash::fast::RandomState;
 use skep_agent_common::collected::Collected;
 use skep_agent_common::pod_view::{self, PodView};

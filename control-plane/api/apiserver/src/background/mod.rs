@@ -21,6 +21,7 @@
 //! | documents of aggregated servers | `aggregation` | every server | is part of its own documents |
 //! | seats of priority and fairness, configuration files, keys | `flowcontrol`, `auth`, `encryption` | every server | are its own |
 //! | last uses of tokens | `tokenuse` | every server | knows only those that it has seen; all write the same value |
+//! | events about pods whose requests were refused | `refusals` | every server | knows only those that it has seen |
 //! | address of the API | `servers` | every server | is its own |
 //! | renewal of certificates | `pki` | every server | are its own |
 //! | rotated keys, the administrator's kubeconfig | `rotation` | every server | are its own files |
@@ -31,10 +32,12 @@ mod expiry;
 use crate::aggregation::{Aggregator, apiservices};
 use crate::custom::Definitions;
 use crate::server::ApiServer;
+use crate::server::refusals::Refusals;
 use crate::servers::Servers;
 use crate::{bootstrap, flowcontrol};
 use skep_auth::authn::token_use::{self, TokenUses};
 use skep_auth::authz;
+use skep_client::events::Recorder;
 use skep_registry::request::UserInfo;
 use skep_store::Term;
 use std::sync::Arc;
@@ -73,6 +76,7 @@ impl Background {
     pub fn start(&self) {
         let client = self.server.local_client(administrator());
         tokio::spawn(token_use::write_labels(client.clone(), self.token_uses.clone()));
+        self.server.refusals.get_or_init(|| Refusals::new(Recorder::start(client.clone(), "apiserver", "")));
         tokio::spawn(self.aggregator.clone().follow_all(client));
         tokio::spawn(self.servers.clone().announce());
     }

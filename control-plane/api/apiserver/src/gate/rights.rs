@@ -1,7 +1,7 @@
 //! The rights that a request needs: those of its attributes, except where Skep serves more than Kubernetes does.
 
-use skep_client::node_keys::TRAFFIC_PATHS;
 use skep_client::placement;
+use skep_client::traffic_paths::{self, Namespaced};
 use skep_registry::hooks::{Authorizer, Decision};
 use skep_registry::request::{RequestInfo, UserInfo};
 
@@ -9,19 +9,20 @@ use skep_registry::request::{RequestInfo, UserInfo};
 const OWN_PATHS: &str = "/skep/v1/";
 /// Verb and group of the right that they need. No role for reading has this verb.
 const ADMINISTER: (&str, &str) = ("administer", "skep.dev");
-/// The subresource of nodes that allows the [`TRAFFIC_PATHS`] and nothing else; `nodes/proxy` also allows exec.
+/// The subresource of nodes and of pods that allows some [`traffic_paths`] and nothing else; `nodes/proxy` also allows exec.
 const TRAFFIC: &str = "traffic";
 
 /// Decides whether a user may send a request.
 pub(super) async fn decide(authorizer: &dyn Authorizer, user: &UserInfo, info: &RequestInfo) -> Decision {
-    if let Some(pod) = explained_pod(info) {
-        return authorizer.authorize(user, &pod).await;
+    if let Some(right) = right_to_pods(info) {
+        return authorizer.authorize(user, &right).await;
     }
     match authorizer.authorize(user, info).await {
         Decision::Deny(why) => match traffic(info) {
-            Some(traffic) => match authorizer.authorize(user, &traffic).await {
+            Some((role, right)) => match authorizer.authorize(user, &right).await {
                 Decision::Deny(_) if why.is_empty() => Decision::Deny(format!(
-                    "the ClusterRole skep:traffic-viewer (get on nodes/{TRAFFIC}) allows this path"
+                    "the ClusterRole {role} ({} on {}/{}) allows this path",
+                    right.verb, right.resource, right.subresource
                 )),
                 decision => decision,
             },
@@ -57,25 +58,43 @@ fn administration(info: &RequestInfo) -> Option<RequestInfo> {
     })
 }
 
-/// The right that replaces that for the path which explains a pod's placement: to get the pod.
-fn explained_pod(info: &RequestInfo) -> Option<RequestInfo> {
-    let (namespace, name) = placement::pod_of(&info.path)?;
-    Some(RequestInfo {
-        verb: "get".to_owned(),
+fn on_pods(verb: &str, subresource: &str, namespace: &str, name: &str) -> RequestInfo {
+    RequestInfo {
+        verb: verb.to_owned(),
         version: "v1".to_owned(),
         resource: "pods".to_owned(),
+        subresource: subresource.to_owned(),
         namespace: namespace.to_owned(),
         name: name.to_owned(),
         is_resource: true,
         ..RequestInfo::default()
-    })
+    }
 }
 
-/// The lesser right that suffices for a request for a node's traffic. A name with a port would lead to other programs of the node.
-fn traffic(info: &RequestInfo) -> Option<RequestInfo> {
-    let is_traffic = [&info.verb, &info.group, &info.resource, &info.subresource]
-        == ["get", "", "nodes", "proxy"]
-        && !info.name.contains(':')
-        && TRAFFIC_PATHS.contains(&info.rest.as_str());
-    is_traffic.then(|| RequestInfo { subresource: TRAFFIC.to_owned(), ..info.clone() })
+/// The right that replaces that for a path: to get the pod whose placement is explained, or the traffic for which nodes are listed.
+fn right_to_pods(info: &RequestInfo) -> Option<RequestInfo> {
+    let explained =
+        placement::pod_of(&info.path).map(|(namespace, name)| on_pods("get", "", namespace, name));
+    explained.or_else(|| Some(on_pods("get", TRAFFIC, traffic_paths::namespace_of_nodes(&info.path)?, "")))
+}
+
+/// The lesser right that suffices for a request for a node's traffic, with the role that has it. A name with a port would lead to other
+/// programs of the node.
+fn traffic(info: &RequestInfo) -> Option<(&'static str, RequestInfo)> {
+    const VIEWER: &str = "skep:traffic-viewer";
+    let is_proxied =
+        [&info.verb, &info.group, &info.resource, &info.subresource] == ["get", "", "nodes", "proxy"];
+    if !is_proxied || info.name.contains(':') {
+        return None;
+    }
+    if traffic_paths::OF_NODE.contains(&info.rest.as_str()) {
+        return Some((VIEWER, RequestInfo { subresource: TRAFFIC.to_owned(), ..info.clone() }));
+    }
+    Some(match Namespaced::parse(&info.rest)? {
+        Namespaced::Traffic { namespace, .. } => (VIEWER, on_pods("get", TRAFFIC, namespace, "")),
+        // No role for reading has this verb.
+        Namespaced::Capture { namespace, pod } => {
+            ("skep:packet-capturer", on_pods("create", "capture", namespace, pod))
+        }
+    })
 }

@@ -297,3 +297,36 @@ async fn the_right_to_see_traffic_allows_nothing_else() {
         assert_eq!(server.code("viewer", "GET", &format!("/api/v1/{path}")).await, 403, "{path}");
     }
 }
+
+#[tokio::test]
+async fn rights_in_a_namespace_allow_only_its_traffic_or_its_packets() {
+    let server = server().await;
+    server.bind("team", "skep:traffic-viewer", Some("d")).await;
+    server.bind("capturer", "skep:packet-capturer", Some("d")).await;
+    server.bind("viewer", "skep:traffic-viewer", None).await;
+    server.bind("admin", "admin", Some("d")).await;
+    for (path, allowed) in [
+        ("n/proxy/skep/namespaces/d/edges", &["team", "viewer"][..]),
+        ("n/proxy/skep/namespaces/d/flows?since=60", &["team", "viewer"]),
+        ("n/proxy/skep/namespaces/e/flows", &["viewer"]),
+        ("n/proxy/skep/flows?namespace=d", &["viewer"]),
+        ("n/proxy/skep/capture/d/p?seconds=1", &["capturer"]),
+        ("n/proxy/skep/capture/e/p", &[]),
+        ("n/proxy/skep/namespaces/d/status", &[]),
+        ("n/proxy/skep/namespaces/d/flows/../../../flows", &[]),
+        ("n/proxy/skep/namespaces/../flows", &[]),
+        ("n/proxy/skep/capture/d/..", &[]),
+        ("n/proxy/skep/capture/d/..%2Fe%2Fp", &[]),
+        ("n/proxy/skep/capture/d/..%252Fe%252Fp", &[]),
+        ("n:22/proxy/skep/capture/d/p", &[]),
+    ] {
+        for user in ["team", "viewer", "capturer", "admin"] {
+            let expected = if allowed.contains(&user) { REACHED } else { 403 };
+            assert_eq!(
+                server.code(user, "GET", &format!("/api/v1/nodes/{path}")).await,
+                expected,
+                "{user}: {path}"
+            );
+        }
+    }
+}

@@ -183,7 +183,7 @@ impl ApiServer {
             let handshake = watch::handshake(&mut request);
             let incoming = exchange.incoming(request.headers(), true);
             let (user, seat) = self.seat(&incoming, self.limits.timeout, exchange).await?;
-            let admitted = self.gate.admit(resolved, &user, |decision| exchange.decided(decision)).await?;
+            let admitted = self.pass_gate(resolved, &user, exchange).await?;
             let handshake = handshake?;
             exchange.peer.has_streamed.store(true, Ordering::Relaxed);
             let response = seat.hold(self.serve_admitted(admitted, request, exchange).boxed().await?);
@@ -197,10 +197,24 @@ impl ApiServer {
         let work = async {
             let incoming = exchange.incoming(request.headers(), false);
             let (user, seat) = self.seat(&incoming, timeout, exchange).await?;
-            let admitted = self.gate.admit(resolved, &user, |decision| exchange.decided(decision)).await?;
+            let admitted = self.pass_gate(resolved, &user, exchange).await?;
             Ok(seat.hold(self.serve_admitted(admitted, request, exchange).await?))
         };
         within(&self.metrics, timeout, &exchange.waits, work.boxed()).await
+    }
+
+    /// Authorizes a request, and records the result.
+    async fn pass_gate<'a>(
+        &self,
+        resolved: Resolved,
+        user: &'a UserInfo,
+        exchange: &Exchange<'_>,
+    ) -> Result<Admitted<'a>, Status> {
+        let admitted = self.gate.admit(resolved, user, |decision| exchange.decided(decision)).await;
+        if let (Err(status), Some(refusals)) = (&admitted, self.refusals.get()) {
+            refusals.record(user, status);
+        }
+        admitted
     }
 
     /// The time that the client gives the request.
@@ -220,7 +234,7 @@ impl ApiServer {
         exchange: &Exchange<'_>,
     ) -> Result<Response<Body>, Status> {
         let user = self.identify(&exchange.incoming(request.headers(), true), exchange).await?;
-        let admitted = self.gate.admit(resolved, &user, |decision| exchange.decided(decision)).await?;
+        let admitted = self.pass_gate(resolved, &user, exchange).await?;
         exchange.peer.has_streamed.store(true, Ordering::Relaxed);
         // An upgraded connection keeps the recorder until its end.
         if let Some(recorder) = exchange.audit.recorder() {

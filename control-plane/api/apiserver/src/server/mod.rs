@@ -6,6 +6,7 @@ mod coalesce;
 mod eviction;
 mod local;
 pub(crate) mod metrics;
+pub(crate) mod refusals;
 mod route;
 mod serve;
 pub mod subresources;
@@ -73,6 +74,8 @@ pub struct ApiServer {
     pub(crate) aggregator: OnceLock<Arc<dyn Aggregated>>,
     /// The audit log, if there is one.
     pub(crate) audit: OnceLock<Arc<Audit>>,
+    /// Set when the server's own work starts.
+    pub(crate) refusals: OnceLock<refusals::Refusals>,
     /// Set when the server stops.
     pub(crate) stopping: tokio::sync::watch::Sender<bool>,
 }
@@ -115,6 +118,7 @@ impl ApiServer {
             encoded_lists,
             aggregator: OnceLock::new(),
             audit: OnceLock::new(),
+            refusals: OnceLock::new(),
             stopping: tokio::sync::watch::channel(false).0,
         })
     }

@@ -363,6 +363,13 @@ fn account_user(claims: &Claims) -> UserInfo {
     user
 }
 
+/// Namespace, name and UID of the pod whose token a user has shown.
+#[must_use]
+pub fn bound_pod(user: &UserInfo) -> Option<[&str; 3]> {
+    let extra = |key: &str| user.extra.get(&format!("authentication.kubernetes.io/pod-{key}"))?.first();
+    Some([impersonate::service_account(&user.name)?.0, extra("name")?, extra("uid")?])
+}
+
 /// Checks that every object the token is bound to still exists with the same UID. `find` gets resource, namespace and name.
 fn check_bound_objects(
     claims: &Claims,

@@ -368,7 +368,7 @@ fn every_default_binding_names_a_default_role() {
             );
         }
     }
-    assert!(bindings == 82 && all.len() == 181, "{bindings} bindings of {} objects", all.len());
+    assert!(bindings == 82 && all.len() == 182, "{bindings} bindings of {} objects", all.len());
 }
 
 #[test]

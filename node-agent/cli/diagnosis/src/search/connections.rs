@@ -22,7 +22,7 @@ impl<'a> Search<'a> {
 
     /// The command that lists the failed connections of the episode.
     pub(super) fn flows(&self) -> String {
-        kubectl(&format!("skep flows --since {}m", (self.onset / 60.0).ceil() + 1.0))
+        kubectl(&format!("skep flows --failures --since {}", self.facts.since(self.onset)))
     }
 
     /// The command that follows a connection step by step, if both sides still exist.
@@ -138,7 +138,7 @@ impl<'a> Search<'a> {
     }
 
     /// Connections that the server has refused, and those to pods that were ending.
-    pub(super) fn refused(&self, link: &Link<'a>) -> Option<Answer> {
+    pub(super) fn refused(&self, link: &Link<'a>, trail: &[&Party]) -> Option<Answer> {
         if let Some(answer) = self.shutdown(link) {
             return Some(answer);
         }
@@ -160,6 +160,14 @@ impl<'a> Search<'a> {
         let refusing = Vec::from_iter(refusing);
         let is_wrong = !has_worked && !ports.contains(&port) && matches!(server, Party::Workload(..));
         if !is_wrong {
+            // A pod that restarts refuses connections for a moment.
+            let own =
+                Vec::from_iter(pods.iter().copied().filter(|pod| refusing.contains(&pod.name.as_str())));
+            if let Some(answer) =
+                (own.len() == refusing.len()).then(|| self.faults(&own, false, trail)).flatten()
+            {
+                return Some(answer);
+            }
             let summary = format!("{} refuses connections on port {port}.", who(server, &refusing));
             let next = if pods.is_empty() { self.trace(one) } else { self.logs(server, &refusing) };
             let answer = found(place(Kind::Refused, server, &refusing), summary, next);
@@ -187,7 +195,11 @@ impl<'a> Search<'a> {
         let has_ended = |pod: &str| {
             let is_gone = self.facts.pod(namespace, pod).is_none_or(|pod| !pod.is_live());
             let later = 0..window.start.saturating_sub(12);
-            is_gone && !link.series.iter().any(|one| one.server.pod == pod && one.is_in(&later))
+            // Pods of a past period may have ended long after it.
+            let may_have_lasted = self.facts.elapsed.is_some() && later.is_empty();
+            is_gone
+                && !may_have_lasted
+                && !link.series.iter().any(|one| one.server.pod == pod && one.is_in(&later))
         };
         let ended = Vec::from_iter(self.servers(link).into_iter().filter(|pod| has_ended(pod)));
         let of_ended = link.series.iter().copied().filter(|one| ended.contains(&one.server.pod.as_str()));
@@ -249,8 +261,8 @@ impl<'a> Search<'a> {
 
     pub(super) fn lookups(&self, link: &Link<'a>, trail: &[&Party]) -> Option<Answer> {
         let (client, namespace) = (link.client, link.client.namespace());
-        let minutes = (self.onset / 60.0).ceil() + 1.0;
-        let flows = kubectl(&format!("skep flows --since {minutes}m --pod {namespace}/{}", client.name()));
+        let since = self.facts.since(self.onset);
+        let flows = kubectl(&format!("skep flows --dns --since {since} --pod {namespace}/{}", client.name()));
         let query = commonest(link.series.iter().copied(), &self.scope.window, |one, _| {
             let query = one.event?.query.as_ref()?;
             Some((query.name.len(), query.name.trim_end_matches('.'), query.code.as_str()))

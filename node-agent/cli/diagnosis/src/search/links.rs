@@ -331,7 +331,7 @@ impl<'a> Search<'a> {
             }
             _ => (self.dropped(link).or_else(|| self.broken_pods(link, &trail)))
                 .or_else(|| self.stale(link))
-                .or_else(|| self.refused(link))
+                .or_else(|| self.refused(link, &trail))
                 .or_else(|| self.server_or_network(link, symptom, &trail)),
         };
         Some(self.arrived(answer?, link, Some(symptom)))

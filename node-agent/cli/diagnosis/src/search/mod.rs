@@ -7,7 +7,9 @@ mod gateway;
 mod links;
 mod objects;
 mod quiet;
+mod refusals;
 mod states;
+mod throttling;
 mod workloads;
 
 pub use front::{MissingFacts, wanted};
@@ -24,6 +26,7 @@ use links::Link;
 use skep_reports::Measure;
 use std::cell::Cell;
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// The time that is looked at unless the user names another.
@@ -50,6 +53,42 @@ pub fn diagnose(facts: &Facts, target: &Target, since: Option<Duration>) -> Answ
     answer
 }
 
+/// The ages of the interval in which most requests to the target failed, or else took much longer than usual, if there is one. Also
+/// returns how far back the figures of all nodes reach.
+#[must_use]
+pub fn worst_time(facts: &Facts, target: &Target) -> (Option<(f64, f64)>, f64) {
+    let traffic = Traffic::of(facts, front::only(facts, target));
+    let front = Front::of(facts, &traffic, target);
+    let received = front.series(|party| traffic.received(party));
+    let mut series = if received.is_empty() { front.series(|party| traffic.sent(party)) } else { received };
+    series.extend(front.unrouted(&traffic));
+    // By ten minutes before the end: the ages of the first interval, errors, calls with a time, and their seconds.
+    let mut times = BTreeMap::<i64, ((f64, f64), f64, f64, f64)>::new();
+    for (one, point) in series.iter().flat_map(|one| one.points.iter().map(move |point| (one, point))) {
+        let sums = times.entry((point.until / 600.0).round() as i64).or_insert((
+            (point.from, point.until),
+            0.0,
+            0.0,
+            0.0,
+        ));
+        sums.1 += point.sums.errors;
+        if one.measure != Measure::Connections {
+            (sums.2, sums.3) = (sums.2 + point.sums.timed, sums.3 + point.sums.seconds);
+        }
+    }
+    let failing =
+        times.values().filter(|one| one.1 > 0.0).max_by(|a, b| a.1.total_cmp(&b.1)).map(|one| one.0);
+    let mut latencies =
+        Vec::from_iter(times.values().filter(|one| one.2 > 0.0).map(|one| (one.3 / one.2, one.0)));
+    latencies.sort_by(|a, b| a.0.total_cmp(&b.0));
+    let usual = latencies.get(latencies.len().saturating_sub(1) / 2).map_or(0.0, |one| one.0);
+    let slow = latencies.last().filter(|one| one.0 > 1.5 * usual).map(|one| one.1);
+    let timelines =
+        facts.nodes.values().filter_map(|node| node.history.as_ref()?.as_ref().ok()?.timeline.as_ref());
+    let kept = timelines.map(|one| one.intervals.first().map_or(0.0, |first| first.from)).reduce(f64::min);
+    (failing.or(slow), kept.unwrap_or_default())
+}
+
 /// The answer for a target that has requests.
 fn search(facts: &Facts, target: &Target, since: Option<Duration>) -> Answer {
     let only = front::only(facts, target);
@@ -69,7 +108,7 @@ fn search(facts: &Facts, target: &Target, since: Option<Duration>) -> Answer {
         is_steady: false,
     };
     let answer = search.with_certificate(search.answer(since.is_some()));
-    let mut answer = search.with_changes(search.with_objects(answer));
+    let mut answer = search.with_refusals(search.with_changes(search.with_objects(answer)));
     if target.kind != TargetKind::Workload || answer.path.is_empty() {
         answer.path.insert(0, target.to_string());
     }
@@ -240,7 +279,13 @@ impl<'a> Search<'a> {
             scope.baseline.clear();
         }
         let onset = age(episode.slices.end);
-        let search = Search { scope, onset, is_over: episode.is_over, is_steady, ..self.clone() };
+        let search = Search {
+            scope,
+            onset,
+            is_over: episode.is_over || self.facts.elapsed.is_some(),
+            is_steady,
+            ..self.clone()
+        };
         let mut harm = Harm::of(&requests.parts, &search.scope);
         let found = if requests.are_sent {
             harm.failed = harm.failed.max(requests.signal.sum(&search.scope.window).errors);
@@ -263,7 +308,11 @@ impl<'a> Search<'a> {
         }
         answer.evidence.insert(0, search.symptom(requests, episode, &harm));
         if episode.is_over && answer.verdict != Verdict::Healthy {
-            answer.summary += &format!(" The trouble ended {} ago.", words::time(age(episode.slices.start)));
+            let end = age(episode.slices.start);
+            answer.summary += &match self.facts.elapsed {
+                Some(_) => format!(" The trouble ended at {}.", self.clock(end)),
+                None => format!(" The trouble ended {} ago.", words::time(end)),
+            };
         }
         answer
     }
@@ -352,9 +401,9 @@ impl<'a> Search<'a> {
             if other.is_over { self.clock(until) } else { "now".to_owned() }
         );
         if answer.verdict == Verdict::Healthy && is_earlier {
-            let (target, minutes) = (self.front.target, (from / 60.0).ceil() + 1.0);
+            let (target, since) = (self.front.target, self.facts.since(from));
             answer.summary += &format!(" {text}");
-            answer.next = kubectl(&format!("skep why {target} -n {} --since {minutes}m", target.namespace));
+            answer.next = kubectl(&format!("skep why {target} -n {} --since {since}", target.namespace));
         } else {
             answer.evidence.push(text);
         }

@@ -7,9 +7,14 @@ use crate::episodes::Symptom;
 use crate::facts::{Node, Pod, TargetKind};
 use crate::traffic::{Party, Series, calls, course, without_probes};
 use crate::words::{counted, kubectl, listed, time};
-use skep_reports::Measure;
+use skep_reports::{Measure, Timeline};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+
+/// The seconds for which an agent may have restarted without a break in the figures.
+const RESTART: f64 = 30.0;
+/// Intervals of at least these seconds hide short incidents.
+const COARSE: f64 = 600.0;
 
 fn annotate(namespace: &str) -> String {
     kubectl(&format!("annotate namespace {namespace} skep.dev/request-metrics=true"))
@@ -56,6 +61,9 @@ impl Search<'_> {
         evidence.extend(
             (own >= 1.0).then(|| format!("The gateway answered {} itself.", counted(own, "request"))),
         );
+        evidence.extend(
+            self.front.parties.iter().find_map(|party| self.throttling(party)).map(|one| one.evidence),
+        );
         evidence.extend(notes.into_iter().chain(self.failing_dependency()));
 
         let namespace = &target.namespace;
@@ -69,7 +77,7 @@ impl Search<'_> {
         let known = self.known_seconds(served, &received, &pods);
         let answer = if !pods.is_empty() && ready == 0 && !sums.is_active() {
             unknown(format!("{target} has no ready pod, and no requests."), list)
-        } else if pods.iter().any(is_silent) || !self.has_timelines() {
+        } else if pods.iter().any(is_silent) || self.timelines().next().is_none() {
             // Without figures, any pod of the namespace may be a dependency.
             let fault = self.faults(&Vec::from_iter(self.facts.pods(namespace)), true, &[]);
             let fault = fault.map_or(String::new(), |one| format!(" It may depend on this: {}", one.summary));
@@ -88,6 +96,13 @@ impl Search<'_> {
             answer
         } else if sums.unknown > 0.5 * sums.count {
             unknown(format!("{nothing}. It answers in time, but the results cannot be read."), list)
+        } else if sums.errors >= 0.5 && self.is_coarse() {
+            unknown(
+                format!("Requests to {target} failed, but the nodes have that time only by the hour."),
+                self.flows(),
+            )
+        } else if known < SLICE && self.facts.elapsed.is_some() {
+            unknown(format!("{nothing}, but its nodes have no figures of the end of this period."), list)
         } else if known < SLICE {
             unknown(format!("{nothing}, but no figures of its latest requests exist yet. Ask again."), list)
         } else {
@@ -98,7 +113,11 @@ impl Search<'_> {
                 ""
             };
             let idle = if sums.is_active() { "" } else { " It got no requests." };
-            let summary = format!("Nothing was wrong with {target} in the last {period}.{idle}{limit}");
+            let when = match self.facts.elapsed {
+                Some(_) => format!("the requests to {target} in the {period} before {}", self.clock(0.0)),
+                None => format!("{target} in the last {period}"),
+            };
+            let summary = format!("Nothing was wrong with {when}.{idle}{limit}");
             Answer { verdict: Verdict::Healthy, summary, ..Answer::default() }
         };
         let node = self.only.map(|pod| format!("It is on node {}; --scheduling shows why.", pod.node));
@@ -154,6 +173,12 @@ impl Search<'_> {
         let rate = |slices: Range<usize>| requests.sum(&slices).count / age(slices.len());
         let window = &self.scope.window;
         let end = if requests.sum(window).is_active() { window.end } else { requests.0.len() };
+        // No requests are known of a time in which an agent did not run.
+        let broken = self
+            .timelines()
+            .filter(|one| one.interruptions(age(end)) > RESTART)
+            .map(|one| one.unbroken(RESTART));
+        let end = broken.fold(end, |end, age| end.min((age / SLICE) as usize));
         (3..end).find_map(|last| {
             let (before, since) = (rate(last..last + 12), rate(0..last));
             let is_edge = rate(last..last + 1) >= 0.5 * before;
@@ -172,7 +197,7 @@ impl Search<'_> {
             .iter()
             .filter(|(name, _)| pods.is_empty() || pods.iter().any(|pod| pod.node == **name));
         let timelines = nodes.filter_map(|(_, node)| node.history.as_ref()?.as_ref().ok()?.timeline.as_ref());
-        let kept = timelines.map(|timeline| timeline.intervals.first().map_or(0.0, |interval| interval.from));
+        let kept = timelines.map(|timeline| timeline.unbroken(RESTART));
         // Connections are always counted. The readings of two nodes may be some slices apart.
         let connections = course(received.iter().copied().filter(|one| one.measure == Measure::Connections));
         let is_uncounted = |slice: &usize| {
@@ -184,11 +209,15 @@ impl Search<'_> {
         kept.chain(uncounted).fold(age(window.end), f64::min)
     }
 
-    fn has_timelines(&self) -> bool {
-        self.facts
-            .nodes
-            .values()
-            .any(|node| matches!(&node.history, Some(Ok(history)) if history.timeline.is_some()))
+    fn timelines(&self) -> impl Iterator<Item = &Timeline> {
+        self.facts.nodes.values().filter_map(|node| node.history.as_ref()?.as_ref().ok()?.timeline.as_ref())
+    }
+
+    /// Whether a node has the window only in long intervals.
+    fn is_coarse(&self) -> bool {
+        let mut intervals = self.timelines().flat_map(|timeline| &timeline.intervals);
+        self.facts.elapsed.is_some()
+            && intervals.any(|one| one.from - one.until >= COARSE && one.until < age(self.scope.window.end))
     }
 
     /// A dependency that fails now, although the target's requests do not.
@@ -270,6 +299,10 @@ impl Search<'_> {
         if let Some((kept, _)) = short.iter().min() {
             let nodes = listed(short.iter().map(|(_, name)| name));
             unseen.push(format!("The figures of {nodes} reach back only {}.", time(*kept as f64)));
+        }
+        let interrupted = self.timelines().map(|one| (one.interruptions(age(window.end)) as u64, &one.node));
+        if let Some((seconds, node)) = interrupted.filter(|(seconds, _)| *seconds > 0).max() {
+            unseen.push(format!("The agent of {node} did not count for {}.", time(seconds as f64)));
         }
         if !full.is_empty() {
             unseen.push(format!("For lack of memory, {} left out the least active clients.", listed(full)));

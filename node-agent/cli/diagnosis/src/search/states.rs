@@ -247,7 +247,7 @@ impl<'a> Search<'a> {
         {
             return Some(answer.with([what]));
         }
-        evidence.extend(self.cpu_limit(&party).filter(|_| *is_late));
+        evidence.extend(self.throttling(&party).map(|one| one.evidence).filter(|_| *is_late));
         let mut next = kubectl(&match (kind, container) {
             (Kind::Pending, _) => format!("skep why pod/{} -n {namespace}", pod.name),
             (Kind::Crash, Some(one)) if one.restarts > 0 => {
@@ -465,7 +465,8 @@ impl<'a> Search<'a> {
                 series.retain(|one| !one.client.node.is_empty());
                 recent.packet_loss(&Link::new(&Party::Nobody, server, series, &recent))
             };
-            let unserved = || client.is_none().then(|| self.unserved(party)).flatten();
+            let unserved =
+                || (client.is_none() && self.facts.elapsed.is_none()).then(|| self.unserved(party)).flatten();
             let mut answer =
                 self.faults(&self.pods(party), true, &[party]).or_else(unserved).or_else(lossy)?;
             let steps = std::iter::successors(Some(index), |index| reach.get(*index)?.1);

@@ -93,6 +93,13 @@ impl<'a> Search<'a> {
             answer.kind() == Some(Kind::Errors)
                 && (is_rejected || self.by_rollout(party, &suspects, "").is_some())
         };
+        // A pod that is stopped also measures longer times for its own calls.
+        let is_late = symptom != Symptom::Failing || need.now.unanswered >= 0.5 * need.failed;
+        if let Some(throttling) = self.throttling(party).filter(|_| is_late && is_inside)
+            && throttling.explains(&worst, need, deeper.is_some())
+        {
+            return Some(throttling.answer(party, &trouble.text));
+        }
         let provoked = match deeper {
             Some(answer) if !is_provoked(&answer) => return Some(answer),
             deeper => deeper.map(|answer| format!("For these pods: {}", answer.summary)),
@@ -263,16 +270,6 @@ impl<'a> Search<'a> {
         format!("from {} to {}", rate(harm.usual_count), rate(harm.now.count))
     }
 
-    /// A line of the evidence, if a container of a workload has a CPU limit.
-    pub(super) fn cpu_limit(&self, party: &Party) -> Option<String> {
-        let pods = self.pods(party);
-        let one = pods.iter().flat_map(|pod| &pod.containers).find(|one| !one.cpu_limit.is_empty())?;
-        Some(format!(
-            "Container {} has the CPU limit {}; throttling is not measured.",
-            one.name, one.cpu_limit
-        ))
-    }
-
     /// Facts that may have to do with a server's trouble, but prove no cause.
     fn hints(&self, party: &Party, harm: &Harm, may_lack_cpu: bool, links: &[Link<'_>]) -> Vec<String> {
         let mut hints = Vec::new();
@@ -291,7 +288,7 @@ impl<'a> Search<'a> {
             let most = most.map_or(String::new(), |(client, _)| format!(", most of them from {client}"));
             hints.push(format!("The requests to {} rose {}{most}.", party.name(), self.rates(&load)));
         }
-        hints.extend(self.cpu_limit(party).filter(|_| may_lack_cpu));
+        hints.extend(self.throttling(party).map(|one| one.evidence).filter(|_| may_lack_cpu));
         for link in links.iter().filter(|link| *link.server != Party::Dns) {
             let connects = &link.connects;
             if link.harm.has_collapsed()
@@ -321,11 +318,11 @@ impl<'a> Search<'a> {
     pub(super) fn logs(&self, party: &Party, pods: &[&str]) -> String {
         let namespace = party.namespace();
         let mut existing = pods.iter().filter(|pod| !self.is_gone(party, &[pod]));
-        let minutes = (self.onset / 60.0).ceil() + 1.0;
+        let since = self.facts.since(self.onset);
         kubectl(&match (party, existing.next()) {
-            (Party::Workload(..), Some(pod)) => format!("logs -n {namespace} {pod} --since {minutes}m"),
+            (Party::Workload(..), Some(pod)) => format!("logs -n {namespace} {pod} --since {since}"),
             (Party::Workload(..), None) => format!("get events -n {namespace} --sort-by=.lastTimestamp"),
-            _ => format!("skep flows --since {minutes}m"),
+            _ => format!("skep flows --since {since}"),
         })
     }
 

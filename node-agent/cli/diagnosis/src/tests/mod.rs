@@ -83,6 +83,71 @@ fn a_server_that_becomes_slow_is_named_and_not_its_dependencies() {
     check("new silence", |_| (Fault::Stuck(OUTSIDE), Kind::Waiting, OUTSIDE.into()));
 }
 
+/// Lets the node of a pod report that it was throttled in nine of ten periods, from this age on.
+fn throttle(facts: &mut Facts, pod: &str, from: f64) {
+    let timeline = facts
+        .nodes
+        .values_mut()
+        .find_map(|node| node.history.as_mut()?.as_mut().ok()?.timeline.as_mut())
+        .unwrap();
+    let server = skep_reports::Peer { namespace: "shop".into(), pod: pod.into(), ..Default::default() };
+    timeline.subjects.push(skep_reports::Subject {
+        measure: skep_reports::Measure::Throttling,
+        server,
+        ..Default::default()
+    });
+    for interval in timeline.intervals.iter_mut().filter(|interval| interval.until < from) {
+        let count = (9.0 * (interval.from.min(from) - interval.until)) as u64;
+        interval
+            .figures
+            .push((timeline.subjects.len() - 1, skep_reports::Figures { count, ..Default::default() }));
+    }
+}
+
+#[test]
+fn throttling_is_the_cause_only_if_it_fits_the_trouble() {
+    for (fault, since, expected) in [
+        (Fault::Slow("api"), 30.0, Some(Kind::Throttled)),
+        (Fault::Slow("postgres"), 1e6, Some(Kind::Slow)),
+        (Fault::Fails("postgres", "53300"), 30.0, Some(Kind::Errors)),
+        (Fault::None, 1e6, None),
+    ] {
+        let mut shop = Shop::new(Random::new(1), 90.0);
+        (shop.is_encrypted, shop.fault, shop.during) = (false, fault, 60.0..1e6);
+        let mut facts = shop.run();
+        let pods = Vec::from_iter(
+            facts.pods("shop").filter(|pod| pod.workload == "api").map(|pod| pod.name.clone()),
+        );
+        pods.iter().for_each(|pod| throttle(&mut facts, pod, since));
+        let answer = ask(&facts);
+        assert_eq!(answer.kind(), expected, "{}", answer.text());
+    }
+}
+
+#[test]
+fn a_past_period_has_its_own_cause_and_no_later_one() {
+    let facts = |fault: &dyn Fn(String) -> Fault, later: i64| {
+        let mut shop = Shop::new(Random::new(1), 90.0);
+        (shop.fault, shop.during) = (fault(pod_of(&mut shop, &["api"])), 60.0..1e6);
+        let mut facts = shop.run();
+        facts.rewind(facts.now, facts.now + jiff::SignedDuration::from_secs(later));
+        facts
+    };
+    let answer = ask(&facts(&Fault::BadPod, 7200));
+    assert!(answer.kind() == Some(Kind::BadPod) && answer.next.contains("--since 12"), "{}", answer.text());
+    let mut healthy = Shop::new(Random::new(1), 90.0).run();
+    let (end, later) = (healthy.now, healthy.now + jiff::SignedDuration::from_secs(600));
+    for pod in healthy.namespaces.values_mut().flat_map(|namespace| namespace.pods.values_mut()) {
+        (pod.is_ready, pod.changed) = (false, Some(later));
+        pod.containers.iter_mut().for_each(|one| {
+            one.exit = Some(crate::facts::Exit { at: Some(later), code: 1, is_out_of_memory: true })
+        });
+    }
+    healthy.nodes.values_mut().for_each(|node| (node.is_ready, node.changed) = (false, Some(later)));
+    healthy.rewind(end, later);
+    assert_eq!(ask(&healthy).verdict, Verdict::Healthy, "{}", ask(&healthy).text());
+}
+
 #[test]
 fn errors_of_a_database_are_named_unless_they_are_encrypted() {
     check("full", |shop| {

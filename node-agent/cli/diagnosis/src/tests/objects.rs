@@ -236,3 +236,21 @@ fn a_changed_config_map_is_the_cause_of_a_restart_that_fails() {
     });
     assert_eq!(Vec::from_iter(crate::objects::config_maps(&spec)), ["a", "b", "c", "d"]);
 }
+
+#[test]
+fn a_refusal_by_the_api_server_is_a_cause_if_it_is_repeated_and_goes_on() {
+    for (count, second, verdict, words) in [
+        (2, 80.0, Verdict::Cause, "cannot list"),
+        (1, 80.0, Verdict::Healthy, "cannot list"),
+        (2, -400.0, Verdict::Healthy, ""),
+    ] {
+        let mut facts = healthy();
+        let uid = facts.pods("shop").find(|pod| pod.workload == "front").unwrap().uid.clone();
+        let event = json!({
+            "involvedObject": {"uid": uid}, "reason": "Forbidden", "message": "cannot list", "count": count, "lastTimestamp": time(second),
+        });
+        facts.namespaces.get_mut("shop").unwrap().add("events", &event);
+        expect(&ask(&facts), verdict, (verdict == Verdict::Cause).then_some(Kind::Forbidden), words);
+        expect(&diagnose(&facts, &target(TargetKind::Workload, "api"), None), Verdict::Healthy, None, "");
+    }
+}

@@ -502,6 +502,7 @@ impl Shop {
                 (number, figures.clone())
             });
             let interval = Interval {
+                missing: 0.0,
                 from: self.now - begin,
                 until: self.now - end,
                 figures: figures.collect(),
@@ -514,6 +515,7 @@ impl Shop {
         (timeline.counted, timeline.at) =
             (own.map(|pod| self.peer(Some(pod), index, true)).collect(), time(self.now));
         node.history = Some(Ok(FlowHistory {
+            until: None,
             events: self.events[index].clone(),
             kept_seconds: 3600,
             timeline: Some(timeline),

@@ -24,7 +24,7 @@ async fn read(client: &HttpClient, namespace: &str, name: &str) -> Result<Header
     let secret = client.get(&Collection::core("secrets").within(namespace).object(name)).await;
     let secret = secret.map_err(|status| Failure {
         is_forbidden: status.code == 403,
-        message: format!("{needs}, which cannot be read: {}", status.message),
+        ..Failure::new(format!("{needs}, which cannot be read: {}", status.message))
     })?;
     let secret = Secret::decode(&secret);
     let encoded = secret.data.get("token").filter(|_| secret.kind == SECRET_TYPE);

@@ -1,6 +1,9 @@
 //! Requests to the agents of nodes, through the API server.
 
 mod metrics_token;
+mod viewer;
+
+pub(crate) use viewer::Viewer;
 
 use crate::agents::metrics_token::with_token;
 use bytes::Bytes;
@@ -8,9 +11,10 @@ use http::{Method, Response};
 use hyper::body::Incoming;
 use serde::de::DeserializeOwned;
 use skep_base::cidr::{self, IpNet};
-use skep_client::net::{LineStream, MAX_RESPONSE, collect, lines};
+use skep_client::net::{MAX_RESPONSE, collect};
 use skep_client::{Client as _, Collection, HttpClient, ListOptions};
-use skep_reports::{FlowHistory, LIMITATION_HEADER};
+use skep_object::Status;
+use skep_reports::LIMITATION_HEADER;
 use skep_views::{ConditionStatus, NodeDetails, View as _};
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -18,20 +22,16 @@ use std::time::Duration;
 /// Port for metrics and status of an agent that runs beside a kubelet.
 const PORT_BESIDE_KUBELET: u16 = 10_246;
 
-/// The time that nodes keep, in seconds.
-pub(crate) const HOUR: u32 = 3600;
-
-/// The problem of an answer to [`history`] without a timeline.
+/// The problem of an answer to [`Viewer::history`] without a timeline.
 pub(crate) const NO_FIGURES: &str = "its agent has sent no figures; see the agent's log";
 
 /// Time after which a node is given up, if there is another sign that it is lost.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(2);
 
-/// The paths of an agent's [`NodeReport`] and [`FlowHistory`].
+/// The path of an agent's [`NodeReport`].
 ///
 /// [`NodeReport`]: skep_reports::NodeReport
 pub(crate) const STATUS: &str = "/skep/status";
-pub(crate) const FLOWS: &str = "/skep/flows";
 
 /// The warning about what the answers of agents cannot contain, once it was printed.
 pub(crate) static LIMITATION: OnceLock<String> = OnceLock::new();
@@ -43,11 +43,13 @@ pub(crate) struct Failure {
     pub(crate) message: String,
     /// Whether the user lacks a permission, so that another attempt is useless.
     pub(crate) is_forbidden: bool,
+    /// Whether the program at the node's port does not serve the path.
+    pub(crate) is_unknown_path: bool,
 }
 
 impl Failure {
     pub(crate) fn new(message: impl Into<String>) -> Self {
-        Failure { message: message.into(), is_forbidden: false }
+        Failure { message: message.into(), is_forbidden: false, is_unknown_path: false }
     }
 }
 
@@ -77,11 +79,14 @@ impl Node {
     }
 }
 
+async fn list(client: &HttpClient) -> Result<Vec<Node>, Status> {
+    let list = client.list(&Collection::core("nodes"), &ListOptions::default()).await?;
+    Ok(list.items.iter().map(|node| Node::of(&node.meta().name, &NodeDetails::decode(node))).collect())
+}
+
 /// All nodes of the cluster.
 pub(crate) async fn nodes(client: &HttpClient) -> anyhow::Result<Vec<Node>> {
-    let list = client.list(&Collection::core("nodes"), &ListOptions::default()).await;
-    let list = list.map_err(|status| anyhow::anyhow!("cannot list nodes: {}", status.message))?;
-    Ok(list.items.iter().map(|node| Node::of(&node.meta().name, &NodeDetails::decode(node))).collect())
+    list(client).await.map_err(|status| anyhow::anyhow!("cannot list nodes: {}", status.message))
 }
 
 /// Reads the JSON at a path of the agent, which may have query parameters.
@@ -90,28 +95,18 @@ pub(crate) async fn read<T: DeserializeOwned>(
     node: &str,
     path: &str,
 ) -> Result<T, Failure> {
-    let work = async {
-        let response = open(client, node, path).await?;
-        collect(response, MAX_RESPONSE).await.map_err(|status| Failure::new(status.message))
-    };
+    decode(client, open(client, node, path)).await
+}
+
+async fn decode<T: DeserializeOwned>(
+    client: &HttpClient,
+    response: impl Future<Output = Result<Response<Incoming>, Failure>>,
+) -> Result<T, Failure> {
+    let work =
+        async { collect(response.await?, MAX_RESPONSE).await.map_err(|status| Failure::new(status.message)) };
     let body = in_time(client.timeout(), work).await?;
     serde_json::from_slice(&body)
         .map_err(|e| Failure::new(format!("invalid response from the node's agent: {e}")))
-}
-
-/// The failures and figures of a node's last `since` seconds, in intervals of at least `step` seconds.
-pub(crate) async fn history(
-    client: &HttpClient,
-    node: &str,
-    since: u32,
-    step: u32,
-) -> Result<FlowHistory, Failure> {
-    read(client, node, &format!("{FLOWS}?since={since}&step={step}")).await
-}
-
-/// Streams the lines at a path of the agent until the client disconnects.
-pub(crate) async fn follow(client: &HttpClient, node: &str, path: &str) -> Result<LineStream, Failure> {
-    Ok(lines(in_time(client.timeout(), open(client, node, path)).await?.into_body()))
 }
 
 /// The answer, or a failure if it takes longer than the limit.
@@ -129,7 +124,7 @@ pub(crate) fn late(limit: Duration) -> Failure {
 /// Requests a path from the kubelet's port. If a kubelet answers there with 404, tries the agent's own port.
 async fn open(client: &HttpClient, node: &str, path: &str) -> Result<Response<Incoming>, Failure> {
     match get(client, node, path).await {
-        Err(failure) if failure.message.starts_with("404 page not found") => {
+        Err(failure) if failure.is_unknown_path => {
             let own_port = &format!("{node}:{PORT_BESIDE_KUBELET}");
             let request = |client| async move { get(&client, own_port, path).await };
             with_token(client, request).await.map_err(|failure| {
@@ -158,10 +153,18 @@ async fn open(client: &HttpClient, node: &str, path: &str) -> Result<Response<In
 }
 
 /// `target` is the name of a node, with a port if it is not the kubelet's.
-async fn get(client: &HttpClient, target: &str, path: &str) -> Result<Response<Incoming>, Failure> {
+pub(crate) async fn get(
+    client: &HttpClient,
+    target: &str,
+    path: &str,
+) -> Result<Response<Incoming>, Failure> {
     let proxy = Collection::core("nodes").object(target).sub("proxy").path();
     let response = client.send(Method::GET, &format!("{proxy}{path}"), "", Bytes::new()).await;
-    response.map_err(|status| Failure { is_forbidden: status.code == 403, message: status.message })
+    response.map_err(|Status { code, message, .. }| {
+        // The API server answers for a node that does not exist with the same code.
+        let is_unknown_path = message.starts_with("404 page not found");
+        Failure { is_forbidden: code == 403, is_unknown_path, message }
+    })
 }
 
 #[cfg(test)]

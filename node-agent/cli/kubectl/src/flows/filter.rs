@@ -1,12 +1,13 @@
 //! Which events are shown. Pure: no clock or I/O.
 
+use crate::period::FilterFlags;
 use crate::pods::{Pod, Pods};
 use crate::trace::namespace;
 use anyhow::{Result, bail};
 use skep_client::{Collection, ListOptions, Target};
 use skep_object::Object;
 use skep_object::well_known::SERVICE_NAME;
-use skep_reports::{FlowEvent, Peer};
+use skep_reports::{FlowEvent, Peer, TrafficFilter};
 use skep_views::service::Port;
 use skep_views::{EndpointSlice, Text, View as _};
 use std::collections::HashSet;
@@ -48,6 +49,11 @@ pub(crate) struct Filter {
     /// is the context's namespace.
     #[arg(id = "namespace", short = 'n', long = "namespace", value_name = "NAME", value_parser = namespace)]
     namespaces: Vec<String>,
+    #[command(flatten)]
+    sides: FilterFlags,
+    /// Only what has failed: connections, dropped packets and lookups.
+    #[arg(long)]
+    failures: bool,
     /// Only dropped packets and connections that the dataplane refuses, with the reason.
     #[arg(long)]
     drops: bool,
@@ -88,6 +94,30 @@ impl Filter {
         Ok(self)
     }
 
+    /// The first namespace that it names.
+    pub(super) fn namespace(&self) -> Option<&str> {
+        let of_objects = self.pods.iter().chain(&self.services).map(|object| &object.namespace);
+        self.namespaces.iter().chain(of_objects).next().map(String::as_str)
+    }
+
+    /// Conditions that all shown events meet, so that nodes can leave out others.
+    pub(super) fn for_nodes(&self) -> TrafficFilter {
+        let mut filter = self.sides.filter();
+        let objects = if self.pods.is_empty() { &self.services } else { &self.pods };
+        filter.namespaces = match objects.is_empty() {
+            true => self.namespaces.clone(),
+            false => objects.iter().map(|object| object.namespace.clone()).collect(),
+        };
+        if filter.peers.is_empty() {
+            filter.peers = self
+                .pods
+                .iter()
+                .map(|ObjectName { namespace, name }| format!("{namespace}/{name}"))
+                .collect();
+        }
+        filter
+    }
+
     /// Whether an event is shown. Numbers of omitted events always are.
     pub(super) fn admits(&self, event: &FlowEvent) -> bool {
         let is_selected = match event.kind.as_str() {
@@ -97,7 +127,12 @@ impl Filter {
             _ => !self.drops && !self.dns,
         };
         let sides = [&event.client, &event.server];
+        let has_worked = event.is_success()
+            || event.sum.is_some()
+            || event.query.as_ref().is_some_and(|query| query.code == "NOERROR");
         is_selected
+            && !(self.failures && has_worked)
+            && self.sides.filter().admits(event)
             && matches_any(&self.pods, |name| sides.iter().any(|side| is_pod_of(side, name)))
             && (self.services.is_empty() || self.has_service(event) || self.is_drop_at_backend(event))
             && matches_any(&self.namespaces, |namespace| {

@@ -1,9 +1,9 @@
 //! Follows the events of several nodes. Each node has a task, which connects again when its stream ends.
 
-use crate::agents::{self, Failure, Node};
+use crate::agents::{Failure, Node, Viewer};
 use futures::StreamExt as _;
 use skep_base::Backoff;
-use skep_client::{Config, ConfigError, HttpClient};
+use skep_client::{Config, ConfigError};
 use skep_reports::FlowEvent;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -38,7 +38,7 @@ pub(super) struct Followers<'a> {
     messages: mpsc::Sender<Message>,
     tasks: BTreeMap<String, Follower>,
     /// The client for new tasks, and the number of tasks that have used this client.
-    client: (HttpClient, usize),
+    client: (Viewer, usize),
 }
 
 struct Follower {
@@ -48,8 +48,12 @@ struct Follower {
 
 impl<'a> Followers<'a> {
     /// Follows no node yet. The tasks will send to `messages`.
-    pub(super) fn new(config: &'a Config, messages: mpsc::Sender<Message>) -> Result<Self, ConfigError> {
-        let client = (crate::client(config)?, 0);
+    pub(super) fn new(
+        config: &'a Config,
+        viewer: &Viewer,
+        messages: mpsc::Sender<Message>,
+    ) -> Result<Self, ConfigError> {
+        let client = (viewer.with(crate::client(config)?), 0);
         Ok(Followers { config, messages, tasks: BTreeMap::new(), client })
     }
 
@@ -68,7 +72,7 @@ impl<'a> Followers<'a> {
                 continue;
             }
             if self.client.1 == STREAMS {
-                self.client = (crate::client(self.config)?, 0);
+                self.client = (self.client.0.with(crate::client(self.config)?), 0);
             }
             self.client.1 += 1;
             let work = follow(self.client.0.clone(), node.name.clone(), self.messages.clone());
@@ -80,11 +84,11 @@ impl<'a> Followers<'a> {
 }
 
 /// Follows a node until the receiver is gone.
-async fn follow(client: HttpClient, node: String, messages: mpsc::Sender<Message>) {
+async fn follow(viewer: Viewer, node: String, messages: mpsc::Sender<Message>) {
     let mut delays = RETRY.delays();
     let mut is_reported = false;
     while !messages.is_closed() {
-        let failure = match agents::follow(&client, &node, "/skep/flows").await {
+        let failure = match viewer.follow(&node).await {
             Ok(mut lines) => {
                 delays.reset();
                 is_reported = false;

@@ -1,7 +1,8 @@
 //! One line of text for an event, and the command that explains a failure. Pure: no clock or I/O.
 
 use crate::output::{WIDTH, printable_line};
-use skep_reports::{FlowEvent, Peer};
+use jiff::{RoundMode, Timestamp, TimestampRound, Unit};
+use skep_reports::{FlowEvent, FlowSum, Peer};
 
 /// Number of characters at the end of a pod's name that differ between the pods of a workload.
 const SUFFIX: usize = 5;
@@ -19,6 +20,8 @@ pub(super) struct Style {
     pub(super) is_colored: bool,
     /// Names of pods are shortened if the line is too long.
     pub(super) is_short: bool,
+    /// Times have their month and day.
+    pub(super) has_date: bool,
 }
 
 /// What is left out to make a line shorter; each step includes those before.
@@ -32,8 +35,7 @@ enum Omission {
 
 /// An event as a line: time (UTC), who talks to whom, and what happened.
 pub(super) fn line(event: &FlowEvent, style: Style) -> String {
-    // The time of day in an RFC 3339 timestamp.
-    let time = event.at.get(11..19).unwrap_or(&event.at);
+    let time = &*time(event, style.has_date);
     let (result, color) = result(event);
     let times = event.repeated.as_ref().map(|_| format!(" ×{}", event.times())).unwrap_or_default();
     let result = printable_line(&result) + &times;
@@ -54,6 +56,19 @@ pub(super) fn line(event: &FlowEvent, style: Style) -> String {
         format!("{DIM}{}{RESET} {sides} {color}{result}{RESET}", printable_line(time))
     } else {
         format!("{} {sides} {result}", printable_line(time))
+    }
+}
+
+/// The time of an event, or the minutes of a sum.
+fn time(event: &FlowEvent, has_date: bool) -> String {
+    let Ok(at) = event.at.parse::<Timestamp>() else { return event.at.clone() };
+    let date = if has_date { at.strftime("%m-%d ").to_string() } else { String::new() };
+    let until = event.sum.as_ref().and_then(|sum| sum.until.parse::<Timestamp>().ok());
+    match until.and_then(|until| {
+        until.round(TimestampRound::new().smallest(Unit::Minute).mode(RoundMode::Ceil)).ok()
+    }) {
+        Some(until) => format!("{date}{}-{}", at.strftime("%R"), until.strftime("%R")),
+        None => format!("{date}{}", at.strftime("%T")),
     }
 }
 
@@ -155,6 +170,17 @@ fn result(event: &FlowEvent) -> (String, &'static str) {
             let (end, color) = if event.reason == "reset" { ("reset", RED) } else { ("closed", DIM) };
             (format!("{end}, {sent} out, {received} in"), color)
         }
+        "sum" => {
+            let FlowSum { opened, failed, .. } = event.sum.clone().unwrap_or_default();
+            let bytes = format!("{} out, {} in", size(event.sent_bytes), size(event.received_bytes));
+            let parts = [
+                (event.protocol != "TCP").then(|| event.protocol.clone()),
+                (opened > 0).then(|| format!("{opened} opened")),
+                (failed > 0).then(|| format!("{failed} failed")),
+                (event.sent_bytes > 0 || event.received_bytes > 0).then_some(bytes),
+            ];
+            (Vec::from_iter(parts.into_iter().flatten()).join(", "), if failed > 0 { RED } else { "" })
+        }
         "failed" if event.reason == "refused" => ("refused".to_owned(), RED),
         // Without an answer, the kernel repeats the request after a second.
         "failed" if event.retransmitted > 0 || event.seconds >= 1.0 => ("no answer".to_owned(), RED),
@@ -206,7 +232,7 @@ mod tests {
     use super::*;
     use skep_reports::{DnsQuery, Repetitions, ServiceName};
 
-    const SHORT: Style = Style { is_colored: false, is_short: true };
+    const SHORT: Style = Style { is_colored: false, is_short: true, has_date: false };
 
     fn pod(workload: &str, name: &str) -> Peer {
         Peer {

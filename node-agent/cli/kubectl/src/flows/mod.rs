@@ -1,21 +1,23 @@
-//! `kubectl skep flows`: connections, drops and DNS queries of all nodes as they happen, or the failures of the last minutes.
+//! `kubectl skep flows`: connections, drops and DNS queries of all nodes as they happen, or those of a past period.
 
 mod filter;
 mod followers;
-pub(crate) mod history;
+mod history;
 mod line;
 
-use crate::agents::{self, Failure, Node};
+use crate::agents::{Failure, Node, Viewer};
 use crate::output;
+use crate::past::Past;
+use crate::period::{Period, PeriodFlags};
 use crate::pods::{self, Pods};
 use anyhow::{Result, bail};
 use filter::Filter;
 use followers::{Followers, Message};
-use history::Answers;
+use jiff::Timestamp;
 use line::{Style, line, trace_command};
 use parking_lot::Mutex;
 use skep_client::{Client as _, ClientExt as _, Config, HttpClient};
-use skep_reports::FlowEvent;
+use skep_reports::{Events, FlowEvent, HistoryQuery};
 use std::io::{self, IsTerminal as _};
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
@@ -38,9 +40,11 @@ pub(crate) struct Options {
     /// Only events that this node observes; can be repeated. Default: all nodes, including nodes that join later.
     #[arg(long = "node", value_name = "NAME")]
     nodes: Vec<String>,
-    /// Show the failures and drops of this time before now, such as 10m, and exit. Nodes keep up to one hour.
-    #[arg(long, value_name = "TIME", value_parser = history::seconds)]
-    since: Option<u32>,
+    #[command(flatten)]
+    period: PeriodFlags,
+    /// With --since: show single connections instead of sums. Nodes keep them for an hour, and only some of a flood.
+    #[arg(long, requires = "since")]
+    each: bool,
     /// Print each event as a line of JSON.
     #[arg(long)]
     json: bool,
@@ -49,14 +53,16 @@ pub(crate) struct Options {
 /// Writes events until Ctrl-C is pressed, or those that the nodes have kept.
 pub(crate) async fn run(config: &Config, client: &HttpClient, options: &Options) -> Result<()> {
     let mut filter = options.filter.clone().complete(&config.namespace)?;
-    let listed = agents::nodes(client).await;
+    let period = options.period.period(Timestamp::now())?;
+    let viewer = Viewer::new(client, filter.namespace().unwrap_or(&config.namespace));
+    let listed = viewer.nodes().await;
     let nodes = match listed {
         Ok(nodes) => selected(nodes, &options.nodes),
         // A user without permission to list nodes can name the nodes instead.
         Err(_) if !options.nodes.is_empty() => selected(vec![], &options.nodes),
         Err(error) => return Err(error),
     };
-    let names = pods::watch(client).await;
+    let names = pods::watch(&viewer).await;
     if let Err(status) = read_backends(client, &mut filter).await {
         let text = format!(
             "Drops at the Service's backends may be missing, because its endpoints cannot be listed: {}.",
@@ -64,26 +70,35 @@ pub(crate) async fn run(config: &Config, client: &HttpClient, options: &Options)
         );
         eprintln!("{}", output::warning(&text));
     }
-    if let Some(seconds) = options.since {
-        let mut answers = Answers::fetch(client, &nodes, seconds).await;
-        history::complete(&mut answers.events, &names.lock());
-        answers.events.iter().for_each(|event| filter.learn(event));
-        answers.events.retain(|event| filter.admits(event));
+    if let Some(period) = period {
+        let query = HistoryQuery {
+            only_connections: true,
+            events: if options.each { Events::All } else { Events::Failures },
+            filter: filter.for_nodes(),
+            ..period.query(history::step(period))
+        };
+        let mut past = Past::fetch(&viewer, &nodes, &query).await;
+        past.add_names(&names.lock());
+        let sums = Vec::from_iter(history::sums(&past));
+        past.events.extend(sums);
+        past.events.iter().for_each(|event| filter.learn(event));
+        past.events.retain(|event| filter.admits(event));
         // Otherwise the names are right, even if their objects do not exist any more.
-        if answers.events.is_empty() {
+        if past.events.is_empty() {
             warn_of_names(client, &filter, &names).await;
         }
-        return write_history(&answers, options.json);
+        return write_past(past, period, &viewer, options);
     }
     warn_of_names(client, &filter, &names).await;
     let mut interrupts = signal(SignalKind::interrupt())?;
     let (sender, mut messages) = mpsc::channel(QUEUE);
-    let mut followers = Followers::new(config, sender.clone())?;
+    let mut followers = Followers::new(config, &viewer, sender.clone())?;
     followers.set_nodes(&nodes)?;
-    tokio::spawn(look_for_nodes(client.clone(), sender));
+    tokio::spawn(look_for_nodes(viewer.clone(), sender));
     let style = style();
     // For people, and once: the command for other failures is the same but for the names.
     let mut is_hint_due = style.is_short && !options.json;
+    let mut is_told = false;
     loop {
         let message = tokio::select! {
             _ = interrupts.recv() => return Ok(()),
@@ -101,6 +116,11 @@ pub(crate) async fn run(config: &Config, client: &HttpClient, options: &Options)
             }
             Some(Message::Unreachable { node, failure }) => eprintln!("{}", problem(&node, &failure)),
             Some(Message::Event(mut event)) => {
+                if let Some(limitation) =
+                    viewer.limitation().filter(|_| !std::mem::replace(&mut is_told, true))
+                {
+                    note(&limitation);
+                }
                 names.lock().complete_event(&mut event);
                 filter.learn(&event);
                 if !filter.admits(&event) {
@@ -126,29 +146,38 @@ async fn read_backends(client: &HttpClient, filter: &mut Filter) -> Result<(), s
     Ok(())
 }
 
-/// Writes the events that the nodes have kept, and what is missing.
-fn write_history(answers: &Answers, is_json: bool) -> Result<()> {
-    if let Some((node, failure)) = answers.failures.iter().find(|(_, failure)| failure.is_forbidden) {
+fn note(text: &str) {
+    eprintln!("{}", output::fill("", &output::printable_line(text)));
+}
+
+/// Writes what the nodes have kept, and what is missing.
+fn write_past(mut past: Past, period: Period, viewer: &Viewer, options: &Options) -> Result<()> {
+    if let Some((node, failure)) = past.failures.iter().find(|(_, failure)| failure.is_forbidden) {
         bail!("{}", problem(node, failure));
     }
-    let style = style();
-    for event in &answers.events {
-        if !write(event, is_json, style)? {
+    let only_summed = history::arrange(&mut past.events, !options.each);
+    let today = Timestamp::now().strftime("%F").to_string();
+    let style =
+        Style { has_date: past.events.first().is_some_and(|first| !first.at.starts_with(&today)), ..style() };
+    for event in &past.events {
+        if !write(event, options.json, style)? {
             return Ok(());
         }
     }
-    let note = |text: &str| eprintln!("{}", output::fill("", &output::printable_line(text)));
-    if let Some(limitation) = answers.limitation() {
-        note(&limitation);
+    past.gaps(period.seconds).iter().chain(&viewer.limitation()).for_each(|text| note(text));
+    if options.each && only_summed > 0 {
+        note(&format!(
+            "The nodes have {only_summed} more connections only as sums; leave out --each to see those."
+        ));
     }
-    for (node, failure) in &answers.failures {
+    for (node, failure) in &past.failures {
         note(&format!("{node}: {}", failure.message.trim()));
     }
-    if !answers.failures.is_empty() {
+    if !past.failures.is_empty() {
         bail!("the events of these nodes are missing");
     }
-    if answers.events.is_empty() {
-        note("No failures or drops found.");
+    if past.events.is_empty() {
+        note("Nothing was found in this period.");
     }
     Ok(())
 }
@@ -179,7 +208,7 @@ fn style() -> Style {
     let is_terminal = io::stdout().is_terminal();
     // As https://no-color.org says.
     let is_colored = is_terminal && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
-    Style { is_colored, is_short: is_terminal }
+    Style { is_colored, is_short: is_terminal, has_date: false }
 }
 
 /// Writes an event. Returns false if the output is closed.
@@ -201,11 +230,11 @@ fn selected(listed: Vec<Node>, names: &[String]) -> Vec<Node> {
 }
 
 /// Sends the nodes of the cluster at intervals, as far as the user may list them.
-async fn look_for_nodes(client: HttpClient, messages: mpsc::Sender<Message>) {
+async fn look_for_nodes(viewer: Viewer, messages: mpsc::Sender<Message>) {
     loop {
         tokio::time::sleep(LIST_INTERVAL).await;
         // A failure changes nothing: the streams report it, too.
-        if let Ok(nodes) = agents::nodes(&client).await
+        if let Ok(nodes) = viewer.nodes().await
             && messages.send(Message::Nodes(nodes)).await.is_err()
         {
             return;

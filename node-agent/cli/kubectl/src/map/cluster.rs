@@ -1,10 +1,12 @@
 //! Asks the nodes for their traffic, but only while a page is open.
 
 use super::graph::Graph;
-use super::history::{Course, History, STEP};
+use super::history::{Course, History, time_line};
 use super::traffic::Traffic;
 use super::vertex::{Known, Vertex};
-use crate::agents::{self, Failure, HOUR, Node, in_time};
+use crate::agents::{Failure, Node, Viewer, in_time};
+use crate::past::Past;
+use crate::period::{self, HOUR, MINUTE, Period};
 use crate::pods::Pods;
 use crate::why::{self, Target, TargetKind};
 use anyhow::Context as _;
@@ -12,9 +14,9 @@ use futures::future::LocalBoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use parking_lot::Mutex;
-use skep_client::HttpClient;
+use skep_base::cidr::IpNet;
 use skep_object::names::dns1123_subdomain;
-use skep_reports::TrafficReport;
+use skep_reports::{Events, HistoryQuery, TrafficReport};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,7 +45,7 @@ const FIRST_ANSWER: Duration = Duration::from_secs(3);
 /// A page that has sent no request for this long is closed or in the background.
 const CLOSED: Duration = Duration::from_secs(10);
 
-/// The least time for which the last hour of the nodes is used again. It is multiplied as [`INTERVAL`], by [`intervals`].
+/// The least time for which the past of the nodes is used again. It is multiplied as [`INTERVAL`], by [`intervals`].
 const HISTORY_INTERVAL: Duration = Duration::from_secs(20);
 
 /// Number of searches for a cause that run at once. Each asks all nodes.
@@ -57,9 +59,19 @@ fn intervals(edges: usize) -> usize {
 /// The report of a node, or why there is none.
 type Answer = Result<TrafficReport, Failure>;
 
+/// Something about a period, and when it is outdated. It is locked while the nodes are asked, so that all pages share one request.
+type Kept<T> = tokio::sync::Mutex<Option<(Period, Instant, T)>>;
+
+/// When the figures of a period are asked for again. A long period costs the nodes more, and changes less.
+fn expiry(period: Period, history: &History) -> Instant {
+    let factor =
+        if period.seconds > HOUR && history.problems.is_empty() { 15 } else { intervals(history.size()) };
+    Instant::now() + HISTORY_INTERVAL * factor as u32
+}
+
 /// The traffic of the cluster, shared by the pages and by what asks the nodes.
 pub(super) struct Cluster {
-    client: HttpClient,
+    viewer: Viewer,
     pods: Arc<Mutex<Pods>>,
     traffic: Mutex<Traffic>,
     start: Instant,
@@ -69,22 +81,25 @@ pub(super) struct Cluster {
     opened: Notify,
     /// Whether all nodes were asked since then.
     is_complete: watch::Sender<bool>,
-    /// The last hour, and when it is outdated. It is locked while the nodes are asked, so that all pages share one request.
-    history: tokio::sync::Mutex<(History, Instant)>,
+    /// That of the last time line.
+    history: Kept<History>,
+    /// That of the last period that a page has shown, with the words for the page.
+    recorded: Kept<(Traffic, String, Vec<String>)>,
     searches: Semaphore,
 }
 
 impl Cluster {
-    pub(super) fn new(client: HttpClient, pods: Arc<Mutex<Pods>>) -> Self {
+    pub(super) fn new(viewer: Viewer, pods: Arc<Mutex<Pods>>) -> Self {
         Cluster {
-            client,
+            viewer,
             pods,
             traffic: Mutex::default(),
             start: Instant::now(),
             visited: Mutex::default(),
             opened: Notify::new(),
             is_complete: watch::channel(false).0,
-            history: tokio::sync::Mutex::new((History::default(), Instant::now())),
+            history: Kept::default(),
+            recorded: Kept::default(),
             searches: Semaphore::new(SEARCHES),
         }
     }
@@ -98,29 +113,65 @@ impl Cluster {
         }
         let mut is_complete = self.is_complete.subscribe();
         let _ = timeout(FIRST_ANSWER, is_complete.wait_for(|complete| *complete)).await;
-        Graph::of(&self.traffic.lock(), selected, self.now())
+        let mut graph = Graph::of(&self.traffic.lock(), selected, self.now());
+        graph.notes.extend(self.viewer.limitation());
+        graph
     }
 
-    /// The data for a page's time line.
-    pub(super) async fn course(&self, selected: &str, namespaces: &[&str]) -> Course {
+    /// The same for a past period.
+    pub(super) async fn past_graph(&self, selected: &str, period: Period) -> Graph {
+        let mut kept = self.recorded.lock().await;
+        let fresh = kept.take().filter(|(of, until, _)| *of == period && *until > Instant::now());
+        let (.., (traffic, text, notes)) = kept.insert(match fresh {
+            Some(fresh) => fresh,
+            None => {
+                let query = period.query(if period.seconds > HOUR { period.seconds } else { MINUTE });
+                let (history, ranges) = history(&self.viewer, &self.pods, &query).await;
+                let mut traffic =
+                    Traffic::recorded(&history, Known { pods: &self.pods.lock(), ranges: &ranges });
+                traffic.error = history.problems.first().filter(|_| traffic.nodes.is_empty()).cloned();
+                let text =
+                    history.past.extent().map(|(from, until)| period::text(from, until)).unwrap_or_default();
+                (period, expiry(period, &history), (traffic, text, history.past.gaps(period.seconds)))
+            }
+        });
+        let mut graph = Graph::of(traffic, selected, 0.0);
+        (graph.period, graph.notes) =
+            (Some(text.clone()), notes.iter().cloned().chain(self.viewer.limitation()).collect());
+        graph
+    }
+
+    /// The data for a page's time line of about this length and end.
+    pub(super) async fn course(
+        &self,
+        selected: &str,
+        namespaces: &[&str],
+        length: u32,
+        end: Option<u32>,
+    ) -> Course {
+        let (period, step) = time_line(length, end);
         let mut kept = self.history.lock().await;
-        if kept.1 <= Instant::now() {
-            let new = history(&self.client, &self.pods, HOUR, STEP).await;
-            let lifetime = HISTORY_INTERVAL * intervals(new.size()) as u32;
-            *kept = (new, Instant::now() + lifetime);
-        }
-        kept.0.course(selected.parse().ok().as_ref(), namespaces)
+        let fresh = kept.take().filter(|(of, until, _)| *of == period && *until > Instant::now());
+        let (.., history) = kept.insert(match fresh {
+            Some(fresh) => fresh,
+            None => {
+                let query = HistoryQuery { events: Events::None, ..period.query(step) };
+                let (new, _) = history(&self.viewer, &self.pods, &query).await;
+                (period, expiry(period, &new), new)
+            }
+        });
+        history.course(selected.parse().ok().as_ref(), namespaces, (period, step))
     }
 
     /// The answer of `kubectl skep why` for a vertex.
     pub(super) async fn why(
         &self,
         selected: &str,
-        since: Option<Duration>,
+        period: Option<Period>,
     ) -> anyhow::Result<skep_diagnosis::Answer> {
         let target = target(selected).context("select a workload, a Service, an Ingress or an HTTPRoute")?;
         let _permit = self.searches.acquire().await?;
-        why::incident(&self.client, &target, since).await
+        why::incident(&self.viewer, &target, period).await
     }
 
     fn now(&self) -> f64 {
@@ -133,7 +184,7 @@ impl Cluster {
 
     /// Asks the nodes for ever.
     pub(super) async fn observe(&self) {
-        let client = &self.client;
+        let viewer = &self.viewer;
         let mut ticks = interval(INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut nodes: Vec<Node> = Vec::new();
@@ -154,7 +205,7 @@ impl Cluster {
                     }
                     for node in &nodes {
                         if asked.insert(node.name.clone()) {
-                            answers.push(ask(client, node.name.clone()).boxed_local());
+                            answers.push(ask(viewer, node.name.clone()).boxed_local());
                         }
                     }
                 }
@@ -176,7 +227,7 @@ impl Cluster {
 
     /// Reads the list of nodes again; returns whether that was possible.
     async fn list(&self, nodes: &mut Vec<Node>) -> bool {
-        let answer = list_nodes(&self.client).await;
+        let answer = list_nodes(&self.viewer).await;
         let mut traffic = self.traffic.lock();
         traffic.error = match answer {
             Ok(list) => {
@@ -219,31 +270,36 @@ fn target(selected: &str) -> Option<Target> {
     is_valid.then_some(Target { kind, namespace, name })
 }
 
-async fn list_nodes(client: &HttpClient) -> Result<Vec<Node>, String> {
+async fn list_nodes(viewer: &Viewer) -> Result<Vec<Node>, String> {
     let late = |_| format!("cannot list nodes: no answer within {} s", TIMEOUT.as_secs());
-    timeout(TIMEOUT, agents::nodes(client)).await.map_err(late)?.map_err(|error| error.to_string())
+    timeout(TIMEOUT, viewer.nodes()).await.map_err(late)?.map_err(|error| error.to_string())
 }
 
-async fn ask(client: &HttpClient, node: String) -> (String, Answer) {
-    let answer = in_time(TIMEOUT, agents::read(client, &node, "/skep/edges")).await;
+async fn ask(viewer: &Viewer, node: String) -> (String, Answer) {
+    let answer = in_time(TIMEOUT, viewer.edges(&node)).await;
     (node, answer)
 }
 
-/// Asks all nodes for their last seconds, in intervals of at least `step` seconds.
-pub(super) async fn history(client: &HttpClient, pods: &Mutex<Pods>, seconds: u32, step: u32) -> History {
-    let mut history = History::default();
-    let nodes = list_nodes(client).await.map_err(|error| history.problems.push(error)).unwrap_or_default();
-    let ranges: Vec<_> = nodes.iter().flat_map(|node| node.pod_ranges.iter().copied()).collect();
-    let ask = |Node { name, is_lost, .. }| async move {
-        let limit = if is_lost { agents::PATIENCE } else { TIMEOUT };
-        (in_time(limit, agents::history(client, &name, seconds, step)).await, name)
+/// Asks all nodes for their past. Returns it with the ranges of pods.
+pub(super) async fn history(
+    viewer: &Viewer,
+    pods: &Mutex<Pods>,
+    query: &HistoryQuery,
+) -> (History, Vec<IpNet>) {
+    let nodes = match list_nodes(viewer).await {
+        Ok(nodes) => nodes,
+        Err(error) => {
+            let mut history = History::default();
+            history.problems.push(error);
+            return (history, Vec::new());
+        }
     };
-    let mut answers = futures::stream::iter(nodes).map(ask).buffered(crate::AT_ONCE);
-    while let Some((answer, node)) = answers.next().await {
-        let answer = answer.map_err(|failure| failure.message.trim().to_owned());
-        history.add(&node, answer, Known { pods: &pods.lock(), ranges: &ranges });
-    }
-    history
+    let ranges: Vec<_> = nodes.iter().flat_map(|node| node.pod_ranges.iter().copied()).collect();
+    let mut past = Past::fetch(viewer, &nodes, query).await;
+    let pods = pods.lock();
+    past.add_names(&pods);
+    past.retain(&query.filter);
+    (History::of(past, Known { pods: &pods, ranges: &ranges }), ranges)
 }
 
 #[cfg(test)]

@@ -2,16 +2,36 @@
 
 use super::vertex::{End, Known, Side, Vertex};
 use super::work::{Connections, Rates, Summary, Work};
-use crate::agents::HOUR;
+use crate::past::{Past, time_at};
+use crate::period::{DAY, HOUR, MINUTE, Period};
 use crate::pods::Pods;
-use jiff::{SignedDuration, Timestamp};
 use serde::Serialize;
-use skep_object::duration;
-use skep_reports::{FlowHistory, Interval, Measure, Peer, ServiceName, Subject, Timeline};
+use skep_reports::{Figures, Interval, Measure, Peer, ServiceName, Subject, Timeline, WEEK};
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-/// The time of a point of the map's time line, in seconds.
-pub(super) const STEP: u32 = 60;
+/// The lengths of the map's time line, each with that of a point, in seconds.
+const TIME_LINES: [(u32, u32); 3] = [(HOUR, MINUTE), (DAY, HOUR), (WEEK, 3 * HOUR)];
+
+/// Fewer seconds than these make no point of their own, and no gap in one.
+const MOMENT: f64 = 5.0;
+
+/// The period of a time line with about this length and end, and the seconds of its points.
+pub(super) fn time_line(seconds: u32, until: Option<u32>) -> (Period, u32) {
+    let (seconds, step) =
+        TIME_LINES.into_iter().find(|(length, _)| *length >= seconds).unwrap_or(TIME_LINES[2]);
+    (Period { seconds, until }, step)
+}
+
+/// Which figures are added up, and in which unit.
+#[derive(Clone, Copy)]
+pub(super) enum Sum {
+    /// All, per second in which their node has counted.
+    Rates,
+    /// All, as they are.
+    Counts,
+    /// The rates between two times, in seconds since 1970.
+    Between(f64, f64),
+}
 
 /// A subject with its ends.
 pub(super) struct Named {
@@ -50,37 +70,67 @@ pub(super) enum Activity {
     /// Those of [`Measure::Connections`].
     Connections(Rates),
     /// Those of calls, operations and turns.
-    Work(Work),
+    Work(Box<Work>),
 }
 
-struct NodeHistory {
-    name: String,
-    subjects: Vec<Named>,
-    intervals: Vec<Interval>,
+/// The figures of one node.
+#[derive(Clone, Copy)]
+pub(super) struct NodeHistory<'a> {
+    pub(super) timeline: &'a Timeline,
+    subjects: &'a [Named],
 }
 
-impl NodeHistory {
-    /// The intervals between two ages, each with its seconds between them.
-    fn within(&self, (from, until): (f64, f64)) -> impl Iterator<Item = (&Interval, f64)> {
-        let parts = self.intervals.iter().map(move |one| (one, one.from.min(from) - one.until.max(until)));
-        parts.filter(|(_, seconds)| *seconds > 0.0)
+impl<'a> NodeHistory<'a> {
+    /// Seconds since 1970.
+    fn end(self) -> f64 {
+        time_at(self.timeline, 0.0).as_duration().as_secs_f64()
     }
 
-    fn known_seconds(&self, ages: (f64, f64)) -> f64 {
-        self.within(ages).map(|(_, seconds)| seconds).sum()
+    /// The intervals between two times, each with its share between them.
+    fn within(self, from: f64, until: f64) -> impl Iterator<Item = (&'a Interval, f64)> {
+        let (from, until) = (self.end() - from, self.end() - until);
+        let share =
+            move |one: &Interval| (one.from.min(from) - one.until.max(until)) / (one.from - one.until);
+        // The times of intervals have milliseconds.
+        self.timeline.intervals.iter().map(move |one| (one, share(one))).filter(|(_, share)| *share > 1e-6)
     }
 
-    /// The mean rates in the part of a time that the node knows.
-    fn rates(&self, ages: (f64, f64), is_wanted: &impl Fn(&Named) -> bool) -> Vec<(&Named, Rates)> {
-        let known = self.known_seconds(ages);
+    fn known_seconds(self, from: f64, until: f64) -> f64 {
+        self.within(from, until).map(|(interval, share)| share * interval.known()).sum()
+    }
+
+    /// The sums of all intervals, by subject.
+    pub(super) fn sums(self) -> impl Iterator<Item = (&'a Named, Figures)> {
+        let mut all: BTreeMap<usize, Figures> = BTreeMap::new();
+        for (index, figures) in self.timeline.intervals.iter().flat_map(|interval| &interval.figures) {
+            all.entry(*index).or_default().append(figures);
+        }
+        all.into_iter().filter_map(move |(index, sums)| Some((self.subjects.get(index)?, sums)))
+    }
+
+    fn rates(self, sum: Sum, is_wanted: &impl Fn(&Named) -> bool) -> Vec<(&'a Named, Rates)> {
+        let whole = |seconds: f64| {
+            self.sums()
+                .filter(|(named, _)| is_wanted(named))
+                .map(|(named, sums)| (named, Rates::of(&sums, seconds)))
+                .collect()
+        };
+        let (from, until) = match sum {
+            Sum::Counts => return whole(1.0),
+            Sum::Rates => return whole(self.timeline.intervals.iter().map(Interval::known).sum()),
+            Sum::Between(from, until) => (from, until),
+        };
+        let known = self.known_seconds(from, until);
         let mut all: BTreeMap<usize, (&Named, Rates)> = BTreeMap::new();
-        for (interval, seconds) in self.within(ages) {
+        for (interval, share) in self.within(from, until) {
             for (index, figures) in &interval.figures {
                 let Some(named) = self.subjects.get(*index).filter(|named| is_wanted(named)) else {
                     continue;
                 };
-                let part = Rates::of(figures, (interval.from - interval.until) * known / seconds);
-                all.entry(*index).or_insert_with(|| (named, Rates::default())).1.append(&part);
+                all.entry(*index)
+                    .or_insert_with(|| (named, Rates::default()))
+                    .1
+                    .append(&Rates::of(figures, known / share));
             }
         }
         all.into_values().collect()
@@ -90,112 +140,104 @@ impl NodeHistory {
 /// What the nodes have kept.
 #[derive(Default)]
 pub(super) struct History {
-    nodes: Vec<NodeHistory>,
-    /// The pods whose requests are counted now.
+    /// Without its subjects.
+    pub(super) past: Past,
+    /// Those of each timeline.
+    subjects: Vec<Vec<Named>>,
+    /// The pods whose requests are counted.
     pub(super) counted: Vec<End>,
     /// Why nodes are missing.
     pub(super) problems: Vec<String>,
 }
 
+/// The end of past traffic. An address without a name may have got its present pod later.
+pub(super) fn past_end(peer: &Peer, side: Side, known: Known<'_>) -> End {
+    let no_pods = Pods::default();
+    End::of(peer, side, if peer.pod.is_empty() { Known { pods: &no_pods, ..known } } else { known })
+}
+
 impl History {
-    /// Adds the answer of a node.
-    pub(super) fn add(&mut self, node: &str, answer: Result<FlowHistory, String>, known: Known<'_>) {
-        let missing = || crate::agents::NO_FIGURES.to_owned();
-        let Timeline { at, subjects, intervals, counted, .. } =
-            match answer.and_then(|history| history.timeline.ok_or_else(missing)) {
-                Ok(timeline) => timeline,
-                Err(problem) => return self.problems.push(format!("node {node}: {problem}")),
-            };
-        let (at, no_pods) = (at.parse::<Timestamp>().unwrap_or_default(), Pods::default());
-        // An address may have got its present pod after the traffic.
-        let end = |peer: &Peer, side, age: f64| {
-            let (mut peer, age) = (peer.clone(), SignedDuration::try_from_secs_f64(age).unwrap_or_default());
-            known.pods.complete_at(&mut peer, at.checked_sub(age).unwrap_or(at));
-            End::of(&peer, side, Known { pods: &no_pods, ..known })
-        };
-        let last_active: HashMap<usize, f64> = intervals
-            .iter()
-            .flat_map(|one| one.figures.iter().map(|(index, _)| (*index, one.until)))
-            .collect();
-        let named = |(index, subject): (usize, Subject)| {
-            let age = last_active.get(&index).copied().unwrap_or_default();
+    /// The figures must have their names.
+    pub(super) fn of(mut past: Past, known: Known<'_>) -> Self {
+        let named = |subject: Subject| {
             let has_server = subject.server != Peer::default() && subject.server.service.is_empty();
-            let server = has_server.then(|| end(&subject.server, Side::Server, age));
-            Named { client: end(&subject.client, Side::Client, age), server, subject }
+            let server = has_server.then(|| past_end(&subject.server, Side::Server, known));
+            Named { client: past_end(&subject.client, Side::Client, known), server, subject }
         };
-        let subjects = subjects.into_iter().enumerate().map(named).collect();
-        self.counted.extend(counted.iter().map(|pod| end(pod, Side::Server, 0.0)));
-        self.nodes.push(NodeHistory { name: node.to_owned(), subjects, intervals });
+        let subjects =
+            past.timelines.iter_mut().map(|one| one.subjects.drain(..).map(named).collect()).collect();
+        let counted = past
+            .timelines
+            .iter()
+            .flat_map(|one| &one.counted)
+            .map(|pod| past_end(pod, Side::Server, known))
+            .collect();
+        let problems = past
+            .failures
+            .iter()
+            .map(|(node, failure)| format!("node {node}: {}", failure.message.trim()))
+            .collect();
+        History { past, subjects, counted, problems }
+    }
+
+    pub(super) fn nodes(&self) -> impl Iterator<Item = NodeHistory<'_>> {
+        self.past
+            .timelines
+            .iter()
+            .zip(&self.subjects)
+            .map(|(timeline, subjects)| NodeHistory { timeline, subjects })
     }
 
     /// Number of all figures.
     pub(super) fn size(&self) -> usize {
-        self.nodes.iter().flat_map(|node| &node.intervals).map(|interval| interval.figures.len()).sum()
-    }
-
-    /// What the nodes that have answered cannot tell about the last seconds.
-    pub(super) fn gaps(&self, seconds: u32) -> Vec<String> {
-        let ages = (f64::from(seconds), 0.0);
-        let others = |count: usize, text: &str| match count {
-            0 | 1 => String::new(),
-            _ => format!(" ({count} nodes {text})"),
-        };
-        let known = self
-            .nodes
+        self.past
+            .timelines
             .iter()
-            .map(|node| (node.intervals.first().map_or(0, |oldest| oldest.from as i64), &node.name));
-        // The oldest minute is removed as a whole.
-        let short: Vec<_> = known.filter(|(known, _)| (*known as f64) < 0.9 * ages.0).collect();
-        let short = short.iter().min().map(|(known, node)| {
-            let known = duration::format(SignedDuration::from_secs(*known));
-            let others = others(short.len(), "have less than was asked for");
-            format!("{node} has only the last {known}{others}: an agent keeps one hour, and nothing from before its start.")
-        });
-        let has_omitted = |node: &&NodeHistory| node.within(ages).any(|(interval, _)| interval.omitted > 0);
-        let full: Vec<_> = self.nodes.iter().filter(has_omitted).collect();
-        let full = full.first().map(|node| {
-            let (node, others) = (&node.name, others(full.len(), "have done so"));
-            format!("{node} has omitted figures for lack of memory{others}, so rates are too low. The metrics have all.")
-        });
-        short.into_iter().chain(full).collect()
+            .flat_map(|node| &node.intervals)
+            .map(|interval| interval.figures.len())
+            .sum()
     }
 
-    /// The activity of subjects between two ages in seconds, the greater one first.
-    pub(super) fn activity(
-        &self,
-        ages: (f64, f64),
-        is_wanted: impl Fn(&Named) -> bool,
-    ) -> Vec<(&Named, Activity)> {
+    /// The activity of subjects.
+    pub(super) fn activity(&self, sum: Sum, is_wanted: impl Fn(&Named) -> bool) -> Vec<(&Named, Activity)> {
         let (mut all, mut at_clients) = (Vec::new(), Vec::new());
         let mut served: HashMap<_, Work> = HashMap::new();
-        for (named, rates) in self.nodes.iter().flat_map(|node| node.rates(ages, &is_wanted)) {
+        for (named, rates) in self.nodes().flat_map(|node| node.rates(sum, &is_wanted)) {
             match named.subject.measure {
                 Measure::Connections => all.push((named, Activity::Connections(rates))),
                 Measure::ClientTurns => at_clients.push((named, rates)),
-                Measure::Lookups | Measure::Other => {}
+                Measure::Lookups | Measure::Throttling | Measure::Other => {}
                 measure => {
                     let work = Work::at_server(measure, &named.subject.protocol, rates);
                     if matches!(measure, Measure::Calls | Measure::ServerTurns) {
                         served.entry(named.pair()).or_default().add(&work);
                     }
-                    all.push((named, Activity::Work(work)));
+                    all.push((named, Activity::Work(work.into())));
                 }
             }
         }
         let counted: HashSet<_> = self.counted.iter().map(End::identity).collect();
         for (named, turns) in at_clients {
             let is_counted = named.server.as_ref().is_some_and(|end| counted.contains(&end.identity()));
-            all.push((named, Activity::Work(Work::at_client(turns, served.get(&named.pair()), is_counted))));
+            all.push((
+                named,
+                Activity::Work(Work::at_client(turns, served.get(&named.pair()), is_counted).into()),
+            ));
         }
         all
     }
 
     fn subjects(&self) -> impl Iterator<Item = &Named> {
-        self.nodes.iter().flat_map(|node| &node.subjects)
+        self.subjects.iter().flatten()
     }
 
-    /// The last hour of a vertex, or else of the traffic from and to some namespaces, or else of all.
-    pub(super) fn course(&self, selected: Option<&Vertex>, namespaces: &[&str]) -> Course {
+    /// The time line of a vertex, or else of the traffic from and to some namespaces, or else of all.
+    pub(super) fn course(
+        &self,
+        selected: Option<&Vertex>,
+        namespaces: &[&str],
+        (period, step): (Period, u32),
+    ) -> Course {
         let api = Vertex::Service { namespace: "default".into(), name: "kubernetes".into() };
         let selected = if selected == Some(&Vertex::ApiServer(Side::Server)) { Some(&api) } else { selected };
         let is_through = |named: &Named| match (selected, &named.subject.service) {
@@ -208,7 +250,7 @@ impl History {
         let endpoints: HashSet<_> = self.subjects().filter(|named| is_through(named)).map(endpoint).collect();
         let is_served = |named: &Named| match (selected, named.subject.measure) {
             (Some(_), Measure::Routed) => Vertex::route(&named.subject.name).as_ref() == selected,
-            (_, Measure::Operations | Measure::Routed | Measure::Lookups) => false,
+            (_, Measure::Operations | Measure::Routed | Measure::Lookups | Measure::Throttling) => false,
             (Some(Vertex::Service { .. }), Measure::Connections) => is_through(named),
             (Some(Vertex::Service { .. }), _) => endpoints.contains(&endpoint(named)),
             (Some(vertex), _) => named.server.as_ref().is_some_and(|end| end.vertex == *vertex),
@@ -222,29 +264,35 @@ impl History {
                 && !matches!(named.subject.measure, Measure::Operations | Measure::Routed)
         };
         let is_client = !self.subjects().any(&is_served) && self.subjects().any(is_own);
-        let point = |index: u32| {
-            let ages = (f64::from((index + 1) * STEP), f64::from(index * STEP));
-            let knowing = self.nodes.iter().filter(|node| node.known_seconds(ages) > 0.0).count();
-            let (mut connections, mut work) = (Rates::default(), Work::default());
-            for (_, activity) in
-                self.activity(ages, |one| if is_client { is_own(one) } else { is_served(one) })
-            {
-                match activity {
-                    Activity::Connections(rates) => connections.add(&rates),
-                    Activity::Work(part) => work.add(&part),
+        let mut ends = Vec::from_iter(self.nodes().map(NodeHistory::end));
+        ends.sort_by(f64::total_cmp);
+        let (now, length) = (ends.get(ends.len() / 2).copied().unwrap_or_default(), f64::from(step));
+        let end = ((now - MOMENT) / length).ceil() * length;
+        let point =
+            |index: u32| {
+                let (from, until) = (end - f64::from(index + 1) * length, end - f64::from(index) * length);
+                let known = Vec::from_iter(self.nodes().map(|node| node.known_seconds(from, until)));
+                let (mut connections, mut work) = (Rates::default(), Work::default());
+                for (_, activity) in self.activity(Sum::Between(from, until), |one| {
+                    if is_client { is_own(one) } else { is_served(one) }
+                }) {
+                    match activity {
+                        Activity::Connections(rates) => connections.add(&rates),
+                        Activity::Work(part) => work.add(&part),
+                    }
                 }
-            }
-            let has_omitted =
-                self.nodes.iter().flat_map(|node| node.within(ages)).any(|(one, _)| one.omitted > 0);
-            (knowing > 0).then(|| Point {
-                is_partial: has_omitted || knowing < self.nodes.len() + self.problems.len(),
-                connections: Connections::of(&connections),
-                work: work.summary(),
-            })
-        };
-        let points = (0..HOUR / STEP).rev().map(point).collect();
-        let notes = self.problems.iter().take(3).cloned().chain(self.gaps(HOUR)).collect();
-        Course { step: STEP, is_client, points, notes }
+                let has_omitted =
+                    self.nodes().flat_map(|node| node.within(from, until)).any(|(one, _)| one.omitted > 0);
+                let has_gap = known.iter().any(|seconds| seconds + MOMENT < until.min(now) - from);
+                known.iter().any(|seconds| *seconds > 0.0).then(|| Point {
+                    is_partial: has_omitted || has_gap || !self.problems.is_empty(),
+                    connections: Connections::of(&connections),
+                    work: work.summary(),
+                })
+            };
+        let points = (0..period.seconds / step).rev().map(point).collect();
+        let notes = self.problems.iter().take(3).cloned().chain(self.past.gaps(period.seconds)).collect();
+        Course { step, end, is_client, points, notes }
     }
 }
 
@@ -254,6 +302,8 @@ impl History {
 pub(super) struct Course {
     /// Seconds of each point.
     step: u32,
+    /// The end of the last one, in seconds since 1970.
+    end: f64,
     /// Whether the vertex serves nothing, so that the figures are those of what it calls.
     is_client: bool,
     /// The oldest one first; `None` where no node can tell.
@@ -276,9 +326,9 @@ struct Point {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use crate::pods::Pod;
+    use crate::agents::{Failure, NO_FIGURES};
     use serde_json::{Value, json};
-    use skep_reports::Figures;
+    use skep_reports::FlowHistory;
 
     /// A pod in the namespace `shop`, whose workload has its name up to a hyphen.
     pub(in crate::map) fn pod(name: &str) -> Peer {
@@ -306,8 +356,12 @@ pub(super) mod tests {
     ) -> FlowHistory {
         let (subjects, figures): (Vec<_>, Vec<_>) = all.into_iter().unzip();
         let figures: Vec<_> = figures.into_iter().enumerate().collect();
-        let interval =
-            |&(from, until): &(f64, f64)| Interval { from, until, figures: figures.clone(), omitted: 0 };
+        let interval = |&(from, until): &(f64, f64)| Interval {
+            from,
+            until,
+            figures: figures.clone(),
+            ..Interval::default()
+        };
         let timeline = Timeline {
             at: "2026-01-01T01:00:00Z".into(),
             subjects,
@@ -320,11 +374,15 @@ pub(super) mod tests {
 
     /// The history of nodes with the names `n0`, `n1` and so on.
     pub(in crate::map) fn history(answers: impl IntoIterator<Item = FlowHistory>) -> History {
-        let mut history = History::default();
+        let mut past = Past::default();
         for (index, answer) in answers.into_iter().enumerate() {
-            history.add(&format!("n{index}"), Ok(answer), Known { pods: &Pods::default(), ranges: &[] });
+            let node = format!("n{index}");
+            match answer.timeline {
+                Some(timeline) => past.timelines.push(Timeline { node, ..timeline }),
+                None => past.failures.push((node, Failure::new(NO_FIGURES))),
+            }
         }
-        history
+        History::of(past, Known { pods: &Pods::default(), ranges: &[] })
     }
 
     fn counting(count: u64, errors: u64) -> Figures {
@@ -332,7 +390,7 @@ pub(super) mod tests {
     }
 
     fn course(history: &History, selected: &str, namespaces: &[&str]) -> Value {
-        json!(history.course(selected.parse().ok().as_ref(), namespaces))
+        json!(history.course(selected.parse().ok().as_ref(), namespaces, time_line(HOUR, None)))
     }
 
     #[test]
@@ -348,7 +406,10 @@ pub(super) mod tests {
             json!([[2.0, 1.0, true], [2.0, 1.0, false], [0.0, 0.0, true]])
         );
         assert!(
-            course["notes"][0].as_str().unwrap().starts_with("n1 has only the last 2m0s (2 nodes"),
+            course["notes"][0]
+                .as_str()
+                .unwrap()
+                .starts_with("n1 has only the last 2m0s of this period. This concerns 2"),
             "{course}"
         );
     }
@@ -392,20 +453,5 @@ pub(super) mod tests {
             [&["shop"][..], &["data"], &["shop", "data"], &["other"]].map(failed),
             [1.0, 1.0, 1.0, 0.0]
         );
-    }
-
-    #[test]
-    fn a_pod_does_not_get_the_earlier_traffic_of_its_address() {
-        let mut pods = Pods::default();
-        let (addresses, started) = (vec!["10.0.0.1".into()], "2026-01-01T00:50:00Z".parse().ok());
-        pods.put(Pod { name: "new".into(), addresses, started, ..Pod::default() });
-        let server = Peer { address: "10.0.0.1".into(), ..Peer::default() };
-        let all = vec![(subject(Measure::Connections, server, "TCP"), counting(1, 0))];
-        let mut history = History::default();
-        for ages in [(1300.0, 1200.0), (60.0, 0.0)] {
-            history.add("n", Ok(answer(&[ages], all.clone(), &[])), Known { pods: &pods, ranges: &[] });
-        }
-        let names: Vec<_> = history.subjects().map(|named| &named.server.as_ref().unwrap().name).collect();
-        assert_eq!(names, ["10.0.0.1", "new"]);
     }
 }

@@ -28,6 +28,11 @@ impl<const N: usize> Meter<N> {
         Meter { sums, rates: [0.0; N] }
     }
 
+    /// A meter whose rates are the sums of a whole period.
+    pub(super) fn of_period(sums: [f64; N]) -> Self {
+        Meter { sums, rates: sums }
+    }
+
     /// The latest sums.
     pub(super) fn sums(&self) -> &[f64; N] {
         &self.sums
@@ -63,6 +68,11 @@ pub(super) struct CallMeter {
 }
 
 impl CallMeter {
+    /// Adds sums of a whole period, as [`Meter::of_period`].
+    pub(super) fn add_period(&mut self, sums: &Figures) {
+        self.rates.add(&Rates::of(sums, 1.0));
+    }
+
     /// Whether nothing has ended since its last sums.
     pub(super) fn is_at(&self, sums: &Figures) -> bool {
         self.sums.count == sums.count
@@ -88,6 +98,9 @@ impl CallMeter {
 pub(super) struct Coverage(f64);
 
 impl Coverage {
+    /// That of rates which need no correction.
+    pub(super) const WHOLE: Self = Self(1.0);
+
     /// Adds the time between two reports.
     pub(super) fn extend(&mut self, seconds: f64) {
         let left = remainder(seconds);

@@ -2,22 +2,26 @@
 //!
 //! [`cluster`] asks the nodes while a page is open, [`traffic`] computes rates from their sums, and [`graph`] adds them up by workload
 //! and Service. The page's own code is in the folder `page`; its files are part of this program. [`history`] has the past from the
-//! nodes' timelines, for the page's time line and for [`top`] in the terminal. [`work`] decides for all of them what figures mean.
+//! nodes' timelines, for the page's time line, for a [`recorded`] period, and for [`top`] in the terminal. [`work`] decides for all of them what figures mean.
 
 mod cluster;
 mod graph;
 mod history;
 mod meter;
+mod recorded;
 mod serve;
 pub(crate) mod top;
 mod traffic;
 mod vertex;
 mod work;
 
+use crate::agents::Viewer;
+use crate::period::{Period, PeriodFlags};
+use crate::pods;
 use crate::trace::namespace;
-use crate::{agents, pods};
 use anyhow::{Context as _, Result};
 use cluster::Cluster;
+use jiff::Timestamp;
 use skep_client::HttpClient;
 use std::io::Write as _;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -32,6 +36,8 @@ pub(crate) struct Options {
     /// Namespace that the page shows initially, together with its peers; can be repeated. Default: all namespaces.
     #[arg(id = "namespace", short = 'n', long = "namespace", value_name = "NAME", value_parser = namespace)]
     namespaces: Vec<String>,
+    #[command(flatten)]
+    period: PeriodFlags,
     /// Port to listen on at 127.0.0.1; default: a free port.
     #[arg(long)]
     port: Option<u16>,
@@ -41,19 +47,25 @@ pub(crate) struct Options {
 }
 
 /// Serves the page until Ctrl-C is pressed.
-pub(crate) async fn run(client: &HttpClient, options: &Options) -> Result<()> {
+pub(crate) async fn run(client: &HttpClient, namespace: &str, options: &Options) -> Result<()> {
+    let now = Timestamp::now();
+    let period = options
+        .period
+        .period(now)?
+        .map(|period| Period { until: period.until.or(Some(now.as_second() as u32)), ..period });
     // Errors of the kubeconfig and missing rights are better said here than in the page.
-    agents::nodes(client).await?;
+    let viewer = Viewer::new(client, options.namespaces.first().map_or(namespace, String::as_str));
+    viewer.nodes().await?;
     let port = options.port.unwrap_or(0);
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port))
         .await
         .with_context(|| format!("cannot listen on 127.0.0.1:{port}; choose another port with --port"))?;
     let token = serve::token()?;
-    let url = page(listener.local_addr()?, &token, &options.namespaces);
-    let pods = pods::watch(client).await;
+    let url = page(listener.local_addr()?, &token, &options.namespaces, period);
+    let pods = pods::watch(&viewer).await;
     writeln!(std::io::stdout(), "The map is at {url} until you press Ctrl-C.")?;
     let _redirect = options.open.then(|| open(url));
-    let cluster = Cluster::new(client.clone(), pods);
+    let cluster = Cluster::new(viewer, pods);
     tokio::select! {
         () = serve::serve(listener, &token, &cluster) => Ok(()),
         () = cluster.observe() => Ok(()),
@@ -62,9 +74,16 @@ pub(crate) async fn run(client: &HttpClient, options: &Options) -> Result<()> {
 }
 
 /// The address of the page, which has the state of its controls.
-fn page(at: SocketAddr, token: &str, namespaces: &[String]) -> String {
-    let state = if namespaces.is_empty() { "" } else { "#namespaces=" };
-    format!("http://{at}/{token}/{state}{}", namespaces.join(","))
+fn page(at: SocketAddr, token: &str, namespaces: &[String], period: Option<Period>) -> String {
+    let time = |seconds: u32| Timestamp::from_second(seconds.into()).unwrap_or_default();
+    let period = period
+        .and_then(|Period { seconds, until }| Some((time(until?.saturating_sub(seconds)), time(until?))));
+    let state = [
+        (!namespaces.is_empty()).then(|| format!("namespaces={}", namespaces.join(","))),
+        period.map(|(from, until)| format!("from={from}&until={until}")),
+    ];
+    let state = Vec::from_iter(state.into_iter().flatten()).join("&");
+    format!("http://{at}/{token}/{}{state}", if state.is_empty() { "" } else { "#" })
 }
 
 /// A file for this user alone that leads a browser to a page. All users can read the arguments of a browser, so these must not have the
@@ -123,7 +142,7 @@ mod tests {
         let page_of = |line: &str| {
             let flags = Flags::try_parse_from(line.split(' ')).unwrap();
             let crate::Command::Map(options) = flags.command else { panic!("{line}") };
-            page((Ipv4Addr::LOCALHOST, 80).into(), "t", &options.namespaces)
+            page((Ipv4Addr::LOCALHOST, 80).into(), "t", &options.namespaces, None)
         };
         assert_eq!(page_of("x map"), "http://127.0.0.1:80/t/");
         assert_eq!(page_of("x -n shop map"), "http://127.0.0.1:80/t/#namespaces=shop");

@@ -5,7 +5,7 @@
 //! the token with which all paths begin.
 
 use super::cluster::Cluster;
-use crate::agents::HOUR;
+use crate::period::{HOUR, Period};
 use bytes::Bytes;
 use futures::StreamExt as _;
 use http::header::{ALLOW, CACHE_CONTROL, CONTENT_TYPE, HOST, HeaderName, HeaderValue};
@@ -22,7 +22,6 @@ use serde::Serialize;
 use std::convert::Infallible;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::net::TcpListener;
 
 type Answer = Response<Full<Bytes>>;
@@ -90,19 +89,23 @@ async fn respond(request: Request<Incoming>, token: &str, cluster: &Cluster) -> 
     }
     let query = request.uri().query().unwrap_or_default();
     let selected = parameter(query, "selected");
+    let number = |name| parameter(query, name).parse::<u32>().ok().filter(|number| *number > 0);
+    let until = number("until");
+    let period = number("since").map(|seconds| Period { seconds: seconds.min(skep_reports::WEEK), until });
     match below(token, request.uri().path()) {
-        Some(TRAFFIC) => json(&cluster.graph(&selected).await),
+        Some(TRAFFIC) => json(&match period {
+            Some(period) => cluster.past_graph(&selected, period).await,
+            None => cluster.graph(&selected).await,
+        }),
         Some(HISTORY) => {
             let namespaces = parameter(query, "namespaces");
-            json(&cluster.course(&selected, &Vec::from_iter(namespaces.split_terminator(','))).await)
+            let namespaces = Vec::from_iter(namespaces.split_terminator(','));
+            json(&cluster.course(&selected, &namespaces, number("since").unwrap_or(HOUR), until).await)
         }
-        _ => {
-            let since = parameter(query, "since").parse().ok().filter(|seconds| (1..=HOUR).contains(seconds));
-            match cluster.why(&selected, since.map(|seconds| Duration::from_secs(seconds.into()))).await {
-                Ok(cause) => json(&cause),
-                Err(error) => text(StatusCode::UNPROCESSABLE_ENTITY, &format!("{error:#}\n")),
-            }
-        }
+        _ => match cluster.why(&selected, period).await {
+            Ok(cause) => json(&cause),
+            Err(error) => text(StatusCode::UNPROCESSABLE_ENTITY, &format!("{error:#}\n")),
+        },
     }
 }
 

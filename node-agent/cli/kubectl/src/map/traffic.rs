@@ -60,7 +60,7 @@ impl Pair {
 pub(super) struct EdgeKey {
     /// Its addresses.
     pub(super) pair: Pair,
-    service_id: u32,
+    pub(super) service_id: u32,
 }
 
 impl EdgeKey {
@@ -223,7 +223,7 @@ pub(super) struct NodeTraffic {
     /// Calls, operations and turns of its pods.
     pub(super) calls: HashMap<CallKey, CallMeter>,
     /// Its pods whose requests are counted.
-    counted: Vec<End>,
+    pub(super) counted: Vec<End>,
     /// Requests that its pods of the gateway have routed.
     pub(super) routes: HashMap<(Vertex, Pair), Routed>,
     /// DNS queries of its pods, by address.
@@ -277,7 +277,7 @@ impl NodeTraffic {
     fn add_calls(&mut self, report: &TrafficReport, seconds: Option<f64>, namer: Namer<'_>, now: f64) {
         let (mut calls, mut routes) = (std::mem::take(&mut self.calls), std::mem::take(&mut self.routes));
         for (_, Subject { measure, client, server, port, protocol, name, .. }, sums) in report.figures() {
-            if matches!(measure, Measure::Connections | Measure::Lookups) {
+            if matches!(measure, Measure::Connections | Measure::Lookups | Measure::Throttling) {
                 continue;
             }
             let pair = Pair::new(&client, &server, port, "TCP");

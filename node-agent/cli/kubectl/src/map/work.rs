@@ -9,8 +9,8 @@ use std::collections::BTreeSet;
 /// Rates below this one count as zero: an average never reaches it.
 pub(super) const NONE: f64 = 0.005;
 
-/// Rates are kept as sums over this number of seconds, so that they are whole numbers.
-const SCALE: f64 = 1e6;
+/// Rates are kept as sums over this number of seconds, so that they are whole numbers, also for a single call in a week.
+const SCALE: f64 = 1e8;
 
 /// A call is notable when it has waited for this number of seconds.
 const LONG_WAIT: f64 = 1.0;
@@ -21,14 +21,16 @@ const LONG_DELAY: f64 = 0.02;
 /// The rate from which retransmissions can be notable. A busy machine causes a few without any loss.
 const FEWEST_RETRANSMISSIONS: f64 = 0.3;
 
-/// Figures per second. What waits is not a rate.
+/// Figures per second, or per period. What waits is not a rate. The bytes of the client and of the server are apart, since they would not
+/// fit as whole numbers.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Rates(Figures);
+pub(super) struct Rates(Figures, [f64; 2]);
 
 impl Rates {
     /// The rates of sums over a time.
     pub(super) fn of(sums: &Figures, seconds: f64) -> Self {
-        Self(sums.clone()).times(SCALE / seconds)
+        let bytes = [sums.sent_bytes, sums.received_bytes].map(|bytes| bytes as f64 / seconds);
+        Self(Self(sums.clone(), [0.0; 2]).times(SCALE / seconds).0, bytes)
     }
 
     /// These rates multiplied by a factor.
@@ -37,29 +39,36 @@ impl Rates {
         self.0.counters().into_iter().for_each(scale);
         self.0.durations.0.values_mut().for_each(scale);
         self.0.seconds *= factor;
+        self.1 = self.1.map(|bytes| bytes * factor);
         self
     }
 
     /// Adds the rates of another subject.
     pub(super) fn add(&mut self, other: &Self) {
         self.0.add(&other.0);
+        self.add_bytes(other);
     }
 
     /// Adds the part of a later time, as [`Figures::append`].
     pub(super) fn append(&mut self, later: &Self) {
         self.0.append(&later.0);
+        self.add_bytes(later);
+    }
+
+    fn add_bytes(&mut self, other: &Self) {
+        self.1 = [self.1[0] + other.1[0], self.1[1] + other.1[1]];
     }
 
     /// The same rates at a time at which nothing waits any more.
     pub(super) fn without_waiting(self) -> Self {
-        Self(Figures { waiting: 0, waited_seconds: 0.0, ..self.0 })
+        Self(Figures { waiting: 0, waited_seconds: 0.0, ..self.0 }, self.1)
     }
 
     /// Nothing, if these are the remains of an average.
     pub(super) fn or_none(self) -> Self {
         let Figures { count, waiting, waited_seconds, .. } = self.0;
         if rate(count) < NONE {
-            Self(Figures { waiting, waited_seconds, ..Figures::default() })
+            Self(Figures { waiting, waited_seconds, ..Figures::default() }, self.1)
         } else {
             self
         }
@@ -206,7 +215,7 @@ pub(super) struct Connections {
 
 impl Connections {
     /// The figures from the rates of [`Measure::Connections`].
-    pub(super) fn of(Rates(rates): &Rates) -> Self {
+    pub(super) fn of(Rates(rates, _): &Rates) -> Self {
         let (opened, failed) = (rate(rates.count.saturating_sub(rates.errors)), rate(rates.errors));
         Self::new(opened, failed, rate(rates.retransmitted), rate(rates.segments))
     }
@@ -220,8 +229,8 @@ impl Connections {
 }
 
 /// The bytes per second of the clients and of the servers, from the rates of [`Measure::Connections`].
-pub(super) fn bytes(Rates(rates): &Rates) -> (f64, f64) {
-    (rate(rates.sent_bytes), rate(rates.received_bytes))
+pub(super) fn bytes(Rates(_, [sent, received]): &Rates) -> (f64, f64) {
+    (*sent, *received)
 }
 
 #[cfg(test)]

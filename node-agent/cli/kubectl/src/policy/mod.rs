@@ -14,7 +14,7 @@ mod tests;
 use crate::exit::{ExitCodes, INCOMPLETE};
 use crate::manifests::{self, Manifests};
 use crate::output::{self, printable_line, warning};
-use crate::{AT_ONCE, Output, agents, flows};
+use crate::{AT_ONCE, Output, agents, period};
 use anyhow::{Result, bail, ensure};
 use futures::StreamExt as _;
 use records::Records;
@@ -62,7 +62,7 @@ pub(crate) enum Action {
 #[derive(Debug, clap::Args)]
 pub(crate) struct Period {
     /// Use only the connections of this time before now, such as 30m, 12h or 7d. Default: all records, which reach back 45 days at most.
-    #[arg(long, value_name = "TIME", value_parser = seconds)]
+    #[arg(long, value_name = "TIME", value_parser = period::seconds)]
     since: Option<u32>,
 }
 
@@ -112,14 +112,6 @@ pub(crate) async fn run(client: &HttpClient, namespace: &str, action: &Action) -
             Err(codes.problem(message.to_owned()))
         }
     }
-}
-
-/// Parses the value of `--since`, which may also be a number of days.
-fn seconds(text: &str) -> Result<u32, &'static str> {
-    let days = text.strip_suffix('d').and_then(|days| days.parse::<u32>().ok()?.checked_mul(86_400));
-    days.filter(|seconds| *seconds > 0)
-        .or_else(|| flows::history::seconds(text).ok())
-        .ok_or("expected a duration such as 30m, 12h or 7d")
 }
 
 /// Lets the API server check policies in dry runs. Returns a note for each that it cannot check.

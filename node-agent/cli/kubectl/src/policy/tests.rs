@@ -278,10 +278,6 @@ fn no_policy_of_a_file_is_passed_over() {
             policies(vec![serde_json::json!({"apiVersion": version, "kind": kind})], "shop").unwrap_err();
         assert!(error.to_string().contains(kind), "{error}");
     }
-    assert_eq!(
-        ["7d", "90m", "0d", "99999999d"].map(|text| super::seconds(text).ok()),
-        [Some(604_800), Some(5400), None, None]
-    );
 }
 
 #[test]

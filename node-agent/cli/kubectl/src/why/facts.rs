@@ -1,7 +1,7 @@
 //! Reads what a diagnosis needs: first about the target, then about the dependencies that this reveals.
 
 use super::objects;
-use crate::agents::{self, HOUR};
+use crate::agents::{self, Viewer};
 use crate::network;
 use anyhow::{Result, bail};
 use futures::StreamExt as _;
@@ -10,6 +10,7 @@ use jiff::Timestamp;
 use skep_client::{Client as _, Collection, HttpClient, ListOptions};
 use skep_diagnosis::{Facts, MissingFacts, Namespace, Node, Target, TargetKind, wanted};
 use skep_object::{Object, Status};
+use skep_reports::HistoryQuery;
 use skep_views::{NodeDetails, View as _};
 use std::time::Duration;
 use tokio::time::timeout;
@@ -19,7 +20,7 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
 /// The same for the second attempt, if a late node seems to be only busy.
 const PATIENCE: Duration = Duration::from_secs(20);
 /// The seconds of the shortest interval that the nodes are asked for.
-const STEP: u32 = 4;
+pub(super) const STEP: u32 = 4;
 /// In a cluster with at most this many nodes, all are asked at once.
 const FEW_NODES: usize = 16;
 /// Maximum number of nodes, of namespaces, and of rounds in which they are asked.
@@ -33,15 +34,24 @@ const PAGES: usize = 40;
 const NODE_ROLE: &str = "skep:traffic-viewer";
 pub(super) const NAMESPACE_ROLE: &str = "view";
 
-pub(super) async fn gather(client: &HttpClient, target: &Target) -> Result<Facts> {
-    let mut facts = Facts::default();
+/// `query` is what the nodes are asked for.
+pub(super) async fn gather(viewer: &Viewer, target: &Target, query: &HistoryQuery) -> Result<Facts> {
+    let (client, mut facts) = (&viewer.client, Facts::default());
+    // A long period takes the nodes longer.
+    let limit = if query.since > crate::period::HOUR { PATIENCE } else { TIMEOUT };
+    let read = async |wanted, limit, facts: &mut Facts| read(viewer, query, wanted, limit, facts).await;
     objects::read(client, target, &mut facts).await?;
     facts.now = Timestamp::now();
     let add = |node: &Object| {
         drop(facts.nodes.insert(node.meta().name.to_string(), Node::read(&NodeDetails::decode(node))))
     };
     if let Err(status) = list(client, &Collection::core("nodes"), "", add).await {
-        facts.unseen.push(missing("The nodes and their traffic", &status, NODE_ROLE));
+        match viewer.node_outlines().await {
+            Ok(nodes) => {
+                facts.nodes = nodes.iter().map(|(name, node)| (name.clone(), Node::read(node))).collect()
+            }
+            Err(_) => facts.unseen.push(missing("The nodes and their traffic", &status, NODE_ROLE)),
+        }
     }
     match target.kind {
         TargetKind::Gateway => {}
@@ -49,18 +59,16 @@ pub(super) async fn gather(client: &HttpClient, target: &Target) -> Result<Facts
             // The others tell whether they reach it.
             let others = facts.nodes.keys().filter(|name| **name != target.name).take(FEW_NODES - 1);
             let nodes = others.chain([&target.name]).cloned().collect();
-            read(client, MissingFacts { nodes, ..MissingFacts::default() }, TIMEOUT, &mut facts).await;
+            read(MissingFacts { nodes, ..MissingFacts::default() }, limit, &mut facts).await;
         }
-        _ => {
-            in_rounds(&mut facts, target, async |next, facts| read(client, next, TIMEOUT, facts).await).await
-        }
+        _ => in_rounds(&mut facts, target, async |next, facts| read(next, limit, facts).await).await,
     }
     add_exclusions(client, &mut facts).await;
     let alive = || facts.nodes.iter().filter(|(_, node)| node.history.is_some() && !node.is_lost());
     if alive().any(|(_, node)| node.is_late) {
         // All are asked again, since their figures must end at the same time.
         let nodes = alive().map(|(name, _)| name.clone()).collect();
-        read(client, MissingFacts { nodes, ..MissingFacts::default() }, PATIENCE, &mut facts).await;
+        read(MissingFacts { nodes, ..MissingFacts::default() }, PATIENCE, &mut facts).await;
         add_exclusions(client, &mut facts).await;
     }
     if target.kind == TargetKind::Node {
@@ -68,6 +76,10 @@ pub(super) async fn gather(client: &HttpClient, target: &Target) -> Result<Facts
     }
     if !facts.may_have(target) {
         bail!("namespace {} has no {target}; set another namespace with -n", target.namespace);
+    }
+    facts.unseen.extend(viewer.limitation());
+    if let Some(until) = query.until {
+        facts.rewind(Timestamp::from_second(until.into())?, Timestamp::now());
     }
     Ok(facts)
 }
@@ -93,9 +105,15 @@ async fn in_rounds(facts: &mut Facts, target: &Target, mut read: impl AsyncFnMut
     }
 }
 
-async fn read(client: &HttpClient, wanted: MissingFacts, limit: Duration, facts: &mut Facts) {
-    let histories =
-        join_all(wanted.nodes.iter().map(|node| timeout(limit, agents::history(client, node, HOUR, STEP))));
+async fn read(
+    viewer: &Viewer,
+    query: &HistoryQuery,
+    wanted: MissingFacts,
+    limit: Duration,
+    facts: &mut Facts,
+) {
+    let client = &viewer.client;
+    let histories = join_all(wanted.nodes.iter().map(|node| timeout(limit, viewer.history(node, query))));
     let namespaces = futures::stream::iter(wanted.namespaces).map(|name| namespace(client, name));
     let (histories, namespaces) = join(histories, namespaces.buffered(4).collect::<Vec<_>>()).await;
     // The clock of the user's machine may be wrong.
@@ -196,7 +214,7 @@ pub(super) async fn list(
 mod tests {
     use super::*;
     use serde_json::json;
-    use skep_client::node_keys::TRAFFIC_PATHS;
+    use skep_client::traffic_paths;
     use skep_reports::{Figures, FlowHistory, Interval, Measure, Peer, Subject, Timeline};
     use skep_views::FromTree as _;
 
@@ -239,7 +257,7 @@ mod tests {
         let of_nodes = [("list", "nodes"), ("get", "nodes/traffic"), ("get", "nodes/proxy")];
         let allowed = of_nodes.map(|(verb, resource)| allows(NODE_ROLE, verb, &Collection::core(resource)));
         assert_eq!(allowed, [true, true, false]);
-        assert!([agents::STATUS, agents::FLOWS].iter().all(|path| TRAFFIC_PATHS.contains(&&path[1..])));
+        assert!(traffic_paths::OF_NODE.contains(&&agents::STATUS[1..]));
     }
 
     /// What is read about a pod in `n0` that calls a workload in each of 30 other namespaces. Each workload has four nodes of its own.

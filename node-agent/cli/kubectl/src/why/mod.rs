@@ -4,15 +4,16 @@ mod facts;
 mod objects;
 mod placement;
 
-use crate::agents::HOUR;
+use crate::agents::Viewer;
 use crate::exit::{self, ExitCodes};
-use crate::flows::history::seconds;
+use crate::period::{self, HOUR, MINUTE, Period, PeriodFlags};
 use crate::{Output, output};
 use anyhow::{Result, bail};
+use jiff::Timestamp;
 use serde_json::Value;
 use skep_client::HttpClient;
 use skep_client::placement::{Placement, Stage};
-use skep_diagnosis::{Answer, Verdict, diagnose};
+use skep_diagnosis::{Answer, Verdict, diagnose, worst_time};
 pub(crate) use skep_diagnosis::{Target, TargetKind};
 use skep_object::names::dns1123_subdomain;
 use std::time::Duration;
@@ -49,9 +50,8 @@ pub(crate) struct Options {
     /// ingress/NAME, httproute/NAME, gateway/NAME, node/NAME or pod/NAME. A name alone is that of a pod.
     #[arg(value_name = "KIND/NAME", value_parser = object)]
     object: (TargetKind, String),
-    /// Also explain an incident that has ended within this time, such as 30m; at most 1h. Default: 5m.
-    #[arg(long, value_name = "TIME", value_parser = since)]
-    since: Option<u32>,
+    #[command(flatten)]
+    period: PeriodFlags,
     /// For a pod that has a node: show the scheduler's filters and scores instead.
     #[arg(long, conflicts_with = "since")]
     scheduling: bool,
@@ -74,21 +74,48 @@ pub(crate) fn object(text: &str) -> Result<(TargetKind, String), &'static str> {
         .ok_or("write service/NAME, deployment/NAME, ingress/NAME, node/NAME or pod/NAME, and set the namespace with -n")
 }
 
-/// Parses a time for which the nodes have figures.
-fn since(text: &str) -> Result<u32, &'static str> {
-    let since = seconds(text)?;
-    if since <= HOUR { Ok(since) } else { Err("the nodes keep only the last hour; write at most 1h") }
+/// The hour of a long period around its worst time, which is given by its ages before `end`; without any, the last hour.
+fn hour_of(period: Period, end: u32, worst: Option<(f64, f64)>) -> Period {
+    let (from, until) = worst.map_or((0, 0), |(from, until)| (from as u32, until as u32));
+    let after = HOUR.saturating_sub(from.saturating_sub(until)) / 2;
+    match until.saturating_sub(after) {
+        0 => Period { seconds: HOUR, ..period },
+        age => Period {
+            seconds: period.seconds.saturating_sub(age).clamp(MINUTE, HOUR),
+            until: Some(end.saturating_sub(age)),
+        },
+    }
 }
 
 /// Names the cause of the target's trouble. Fails if the target does not exist; whatever else cannot be read is part of the answer.
-pub(crate) async fn incident(
-    client: &HttpClient,
-    target: &Target,
-    since: Option<Duration>,
-) -> Result<Answer> {
-    let mut facts = facts::gather(client, target).await?;
+pub(crate) async fn incident(viewer: &Viewer, target: &Target, period: Option<Period>) -> Result<Answer> {
+    let has_past = !matches!(target.kind, TargetKind::Node | TargetKind::Gateway);
+    if !has_past && period.is_some_and(|period| period.until.is_some()) {
+        bail!("only the present of {target} is known; leave out --until, or ask about a Service or a route");
+    }
+    let Some(long) = period.filter(|period| has_past && period.seconds > HOUR) else {
+        return examine(viewer, target, period).await;
+    };
+    let step = if long.seconds > 12 * HOUR { HOUR } else { 10 * MINUTE };
+    let facts = facts::gather(viewer, target, &long.query(step)).await?;
+    let (worst, kept) = worst_time(&facts, target);
+    let mut answer =
+        examine(viewer, target, Some(hour_of(long, facts.now.as_second() as u32, worst))).await?;
+    let seconds = period::length(kept.min(long.seconds.into()));
+    answer.unseen.push(match worst {
+        Some(_) => format!("Of the {seconds} with figures, only the hour with the most failures or the longest times was examined."),
+        None => format!("Of the {seconds} with figures, only the last hour was examined: no other had failures or longer times."),
+    });
+    Ok(answer)
+}
+
+/// The answer for at most an hour.
+async fn examine(viewer: &Viewer, target: &Target, period: Option<Period>) -> Result<Answer> {
+    let hour = Period { seconds: HOUR, until: period.and_then(|period| period.until) };
+    let mut facts = facts::gather(viewer, target, &hour.query(facts::STEP)).await?;
+    let since = period.map(|period| Duration::from_secs(period.seconds.into()));
     let answer = diagnose(&facts, target, since);
-    let has_changes = objects::read_changes(client, &answer, &mut facts).await;
+    let has_changes = objects::read_changes(&viewer.client, &answer, &mut facts).await;
     Ok(if has_changes { diagnose(&facts, target, since) } else { answer })
 }
 
@@ -106,8 +133,9 @@ pub(crate) async fn run(client: &HttpClient, namespace: &str, options: &Options)
     let (text, verdict) = if kind == TargetKind::Pod && (options.scheduling || !has_node) {
         (placement::text(&placement), if has_node { Verdict::Healthy } else { Verdict::Cause })
     } else {
-        let since = options.since.map(|seconds| Duration::from_secs(seconds.into()));
-        let answer = incident(client, &target, since).await?;
+        let answer =
+            incident(&Viewer::new(client, namespace), &target, options.period.period(Timestamp::now())?)
+                .await?;
         // For a pod, the fields of its placement stay.
         if let (Some(all), Value::Object(more)) = (json.as_object_mut(), serde_json::to_value(&answer)?) {
             all.extend(more);
@@ -148,8 +176,18 @@ mod tests {
     }
 
     #[test]
-    fn only_the_last_hour_can_be_asked_about() {
-        assert_eq!(["1h", "61m"].map(|text| since(text).ok()), [Some(3600), None]);
+    fn of_a_long_period_the_worst_hour_is_examined() {
+        let hour = |until, worst| hour_of(Period { seconds: 10 * HOUR, until }, 100 * HOUR, worst);
+        let ending = |until| Period { seconds: HOUR, until: Some(until) };
+        assert_eq!(hour(None, None), Period::last(HOUR));
+        assert_eq!(hour(None, Some((1200.0, 600.0))), Period::last(HOUR));
+        assert_eq!(hour(None, Some((7200.0, 3600.0))), ending(99 * HOUR));
+        assert_eq!(hour(None, Some((4200.0, 3600.0))), ending(99 * HOUR + 25 * MINUTE));
+        assert_eq!(hour(Some(100 * HOUR), Some((600.0, 0.0))), ending(100 * HOUR));
+        assert_eq!(
+            hour(None, Some((36_000.0, 35_400.0))),
+            Period { seconds: 35 * MINUTE, ..ending(90 * HOUR + 35 * MINUTE) }
+        );
     }
 
     #[test]

@@ -16,9 +16,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use tokio::time::timeout;
 
-/// Maximum numbers of hosts whose certificates are checked, of Gateways of a route, and of ConfigMaps of a workload.
-const HOSTS: usize = 4;
-const PARENTS: usize = 4;
+/// Maximum numbers of hosts whose certificates are checked, of Gateways of a route as the API has it, and of ConfigMaps of a workload.
+const HOSTS: usize = 16;
+const PARENTS: usize = 32;
 const CONFIG_MAPS: usize = 16;
 
 /// What is listed in the namespace of a target that has pods.
@@ -268,13 +268,14 @@ pub(super) async fn read_problems(client: &HttpClient, name: &str, facts: &mut F
 /// Adds when the ConfigMaps of a blamed workload were last changed. Returns whether one has been.
 pub(super) async fn read_changes(client: &HttpClient, answer: &Answer, facts: &mut Facts) -> bool {
     let Some(cause) = &answer.cause else { return false };
+    let until = facts.elapsed.map(|_| facts.now);
     let read = async |name: String| {
         let object = client.find(&collections::CONFIG_MAPS.item(&cause.namespace, &name)).await.ok()??;
         let object = object.value();
         let changed =
             FieldManagers::from_tree(&object).all.iter().filter_map(|manager| manager.time).max()?;
-        (Some(changed) > ObjectMeta::from_tree(&object["metadata"]).creation_timestamp)
-            .then_some((name, changed))
+        let is_change = Some(changed) > ObjectMeta::from_tree(&object["metadata"]).creation_timestamp;
+        (is_change && until.is_none_or(|until| changed <= until)).then_some((name, changed))
     };
     let names = facts.config_maps(&cause.namespace, &cause.workload).into_iter().take(CONFIG_MAPS);
     facts.changes.extend(join_all(names.map(read)).await.into_iter().flatten());
@@ -285,6 +286,13 @@ pub(super) async fn read_changes(client: &HttpClient, answer: &Answer, facts: &m
 async fn check_certificates(client: &HttpClient, hosts: Vec<(String, IpAddr)>, facts: &mut Facts) {
     let hosts =
         BTreeSet::from_iter(hosts.into_iter().filter(|(host, _)| !host.is_empty() && !host.starts_with('*')));
+    if hosts.len() > HOSTS {
+        facts.is_unchecked = true;
+        facts.unseen.push(format!(
+            "To limit the work, only the first {HOSTS} of {} certificates were checked.",
+            hosts.len()
+        ));
+    }
     let check = async |(host, address): &(String, IpAddr)| {
         timeout(TIMEOUT, trace::certificate_fault(client, host, *address)).await
     };

@@ -3,18 +3,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use skep_abi::config::flags;
 use skep_abi::turn::TurnKey;
 use skep_abi::{Addr, Edge, EdgeKey};
 
 use super::Dataplane;
+use crate::capture::Tap;
 use crate::error::Result;
 use crate::events::Events;
 use crate::open_connections::{self, OpenConnection};
 use crate::segments::{self, Observation, Segments};
 use crate::turns::{self, Turns};
-use crate::{edges, kernel_config};
+use crate::{edges, kernel_config, pods};
 
 impl Dataplane {
     /// The connections of this node's pods and processes, and those of clients outside the cluster to them, summed by
@@ -23,7 +25,29 @@ impl Dataplane {
     /// # Errors
     /// When the map cannot be read.
     pub fn edges(&self) -> Result<Vec<(EdgeKey, Edge)>> {
-        edges::read(&self.pins)
+        edges::read(&self.pins, "EDGES")
+    }
+
+    /// The bytes of UDP and of ICMP echoes between this node's pods and others. An edge without bytes is counted by the client's node.
+    ///
+    /// # Errors
+    /// When the map cannot be read.
+    pub fn datagrams(&self) -> Result<Vec<(EdgeKey, Edge)>> {
+        edges::read(&self.pins, "DATAGRAMS")
+    }
+
+    /// Begins to copy the packets of a pod, for at most this time; `None` if no such pod is attached. Those that are dropped on its interfaces
+    /// come from [`Events::take_packets`]. A pod must have only one capture at a time.
+    ///
+    /// # Errors
+    /// When the pod's network namespace cannot be entered, or the kernel refuses.
+    pub fn capture(&self, namespace: &str, name: &str, limit: Duration) -> Result<Option<Tap>> {
+        let inner = self.inner.lock();
+        let records = pods::records_of(&inner.maps, namespace, name)?;
+        let interfaces: Vec<u32> = records.into_iter().map(|(ifindex, _)| ifindex).collect();
+        let netns = interfaces.iter().find_map(|ifindex| inner.namespaces.get(ifindex)).cloned();
+        drop(inner);
+        netns.map(|netns| Tap::open(&self.pins, &netns, interfaces, limit)).transpose()
     }
 
     /// The TCP connections that these edges have open, with their traffic until now: the edges get it when they end. `edges` is
@@ -51,7 +75,7 @@ impl Dataplane {
         Ok(pods.iter().all(|(ifindex, _)| inner.namespaces.contains_key(ifindex)))
     }
 
-    /// Removes edges, which makes room for others. They start at zero if they are used again; what is counted between
+    /// Removes edges, also those of datagrams, which makes room for others. They start at zero if they are used again; what is counted between
     /// the last [`Dataplane::edges`] and this call is lost, so only name edges that are idle.
     ///
     /// # Errors
@@ -77,7 +101,7 @@ impl Dataplane {
     }
 
     /// Sets whether the programs report each connection and each dropped packet to [`Dataplane::events`]. Otherwise, as after
-    /// [`Dataplane::open`], they report only failures and drops, within [`skep_abi::quota`].
+    /// [`Dataplane::open`], they report only those within [`skep_abi::quota`].
     ///
     /// # Errors
     /// When a map cannot be changed.

@@ -27,7 +27,7 @@ use crate::raw_map::RawMap;
 use crate::{load, programs};
 
 /// The maps that the programs write to.
-const OWN_MAPS: [&str; 15] = [
+const OWN_MAPS: [&str; 17] = [
     "AFFINITIES",
     "FLOWS",
     "USAGE",
@@ -39,6 +39,8 @@ const OWN_MAPS: [&str; 15] = [
     "DROPS",
     "POLICY_FLOWS",
     "EDGES",
+    "DATAGRAMS",
+    "CAPTURES",
     "EVENTS",
     "OMITTED",
     "REMOTES",

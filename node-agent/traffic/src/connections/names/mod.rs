@@ -1,23 +1,21 @@
 //! Who has an address: pods, nodes and Services, as far as this node knows them. Its own pods are known exactly; those of other nodes only
 //! by EndpointSlices, which have their names. Pure: no clock or I/O.
 
+use crate::workload::workload;
 use skep_agent_common::pod_view::PodView;
 use skep_agent_common::subnets::{pod_cidrs, subnet, tunnel_address};
 use skep_client::Change;
 use skep_client::PodCidrs;
 use skep_dataplane::k8s;
+use skep_object::Object;
 use skep_object::well_known::SERVICE_NAME;
-use skep_object::{Meta, Object};
-use skep_reports::{Peer, ServiceName, Workload, workload_by_pod_name};
+use skep_reports::{Peer, ServiceName, workload_by_pod_name};
 use skep_views::endpoints::Endpoint;
 use skep_views::{EndpointSlice, NodeDetails, Service, View as _};
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-
-/// The label with the hash in the name of a Deployment's ReplicaSet (apps/v1 `DefaultDeploymentUniqueLabelKey`).
-const TEMPLATE_HASH: &str = "pod-template-hash";
 
 /// A pod, and the workload that it belongs to.
 #[derive(Debug, PartialEq, Eq)]
@@ -107,13 +105,6 @@ impl OwnPod {
         };
         Some(Self { addresses, name: Arc::new(name), has_ended: status.has_ended(), is_deleted: false })
     }
-}
-
-/// The name of the workload that a pod belongs to.
-pub(crate) fn workload(pod: &Meta) -> &str {
-    let controller = pod.controller().map(|owner| (&*owner.kind, &*owner.name));
-    let template_hash = pod.labels.get(TEMPLATE_HASH).map(|hash| &**hash);
-    Workload::of_pod(&pod.name, controller, template_hash).name
 }
 
 /// The addresses of a Node, and those of its end of the tunnel in these ranges of pods.

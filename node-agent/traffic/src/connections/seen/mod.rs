@@ -3,7 +3,7 @@
 mod ledger;
 
 use super::domains::{Domains, Origin};
-use super::names::workload;
+use crate::workload::workload;
 use anyhow::Context as _;
 use ledger::{Change, Ledger, VERSION};
 use skep_agent_common::pod_ports::named_ports;

@@ -42,6 +42,10 @@ pub(super) struct Graph {
     links: Vec<Link>,
     /// What is behind the selected vertex, if it exists.
     selected: Option<Selected>,
+    /// For a past period: its time in words. The figures are then counts.
+    pub(super) period: Option<String>,
+    /// What the figures lack.
+    pub(super) notes: Vec<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -222,8 +226,10 @@ impl Graph {
                 });
                 link.totals.add(totals_at(index));
                 // A request that the gateway has answered itself has no port.
-                link.ports
-                    .extend(Some((joined.pair.port, &*joined.pair.protocol)).filter(|(port, _)| *port > 0));
+                link.ports.extend(
+                    Some((joined.pair.port, &*joined.pair.protocol))
+                        .filter(|(port, protocol)| *port > 0 || *protocol == "ICMP"),
+                );
                 link.policies.extend(joined.policies.iter().filter(|_| index == 0));
                 link.dns &= is_dns(&joined);
                 link.idle = link.idle.min(joined.idle);
@@ -269,6 +275,8 @@ impl Graph {
             vertices: vertices.iter().map(|(vertex, members)| vertex_row(vertex, members)).collect(),
             links: links.into_iter().map(link_row).collect(),
             selected,
+            period: None,
+            notes: Vec::new(),
         }
     }
 }
@@ -321,7 +329,9 @@ fn vertex_row(vertex: &Vertex, members: &Members<'_>) -> VertexRow {
 }
 
 fn link_row(((from, to), link): ((&Vertex, &Vertex), LinkTotals<'_>)) -> Link {
-    let ports = link.ports.iter().take(MAX_PORTS).map(|(port, protocol)| format!("{port}/{protocol}"));
+    let ports = link.ports.iter().take(MAX_PORTS).map(|(port, protocol)| {
+        if *port == 0 { format!("echo/{protocol}") } else { format!("{port}/{protocol}") }
+    });
     let more = (link.ports.len() > MAX_PORTS).then(|| "…".to_owned());
     Link {
         from: from.to_string(),

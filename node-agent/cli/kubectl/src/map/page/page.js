@@ -8,9 +8,19 @@ const INTERVAL = 2000;
 /** Milliseconds after which the figures count as old while a request has no answer. */
 const PATIENCE = 6000;
 
+/** The shortest time line that has room for a period. */
+const spanFor = (period) => Object.keys(SPANS).find((span) => period === null || SPANS[span] >= period.until - period.from) ?? "week";
+
 function stateOfAddress() {
   const parameters = new URLSearchParams(location.hash.slice(1));
+  const [from, until] = ["from", "until"].map((name) => Math.floor(Date.parse(parameters.get(name) ?? "") / 1000));
+  const period = from >= 0 && from < until ? { from, until } : null;
+  const span = parameters.get("span") ?? "";
   return {
+    /** @type {Period | null} The past time that the map shows. */
+    period,
+    /** The length of the time line. */
+    span: Object.hasOwn(SPANS, span) ? span : spanFor(period),
     search: parameters.get("search") ?? "",
     /** The namespaces to show, or null for all. */
     namespaces: parameters.has("namespaces") ? new Set(parameters.get("namespaces").split(",")) : null,
@@ -37,7 +47,7 @@ let requests = 0;
 const scene = createScene(select, toggleNamespace);
 const linkTable = createLinkTable(select);
 const details = createDetails(select);
-const timeline = createTimeline();
+const timeline = createTimeline(showPeriod);
 const why = createWhy();
 
 /** Writes the state into the address. The browser's Back button undoes a step. */
@@ -50,12 +60,25 @@ function keepState(isStep = true) {
     except: [...state.except].join(","),
     selected: state.selected,
     view: state.isTable ? "table" : "",
+    from: state.period ? isoText(state.period.from) : "",
+    until: state.period ? isoText(state.period.until) : "",
+    span: state.span === spanFor(state.period) ? "" : state.span,
   };
   const kept = Object.entries(values).filter(([, value]) => value !== "");
   const address = String(new URLSearchParams(kept));
   if (address !== location.hash.slice(1)) {
     history[isStep ? "pushState" : "replaceState"](null, "", `#${address}`);
   }
+}
+
+/**
+ * Shows a past period, or the present. The time line then has shorter points, down to minutes.
+ * @param {Period | null} period
+ */
+function showPeriod(period) {
+  Object.assign(state, { period, span: spanFor(period) });
+  keepState();
+  refresh();
 }
 
 /** Shows the view that the address names. */
@@ -76,16 +99,20 @@ function draw(isNew = false) {
   byId("table").hidden = !state.isTable;
   setAttributes(byId("show-map"), { "aria-pressed": !state.isTable });
   setAttributes(byId("show-table"), { "aria-pressed": state.isTable });
+  for (const span of Object.keys(SPANS)) {
+    setAttributes(byId(`span-${span}`), { "aria-pressed": span === state.span });
+  }
   if (data === null) {
     return;
   }
+  units.areCounts = typeof data.period === "string";
   const shown = shownGraph(data, state);
   // A filter hides boxes, and leaves the facts about the selected one as they are.
   const whole = shownGraph(data, { ...state, namespaces: null });
   const selected = whole.vertices.find(({ id }) => id === state.selected);
   details.show(selected, whole, data.selected?.id === state.selected ? data.selected : undefined);
-  timeline.follow(selected, state.namespaces);
-  why.follow(selected);
+  timeline.follow(selected, state);
+  why.follow(selected, state.period);
   let count = shown.vertices.filter((vertex) => matches(vertex, state.search)).length;
   if (state.isTable) {
     count = linkTable.show(shown, state.search);
@@ -194,8 +221,11 @@ function showState() {
   const silent = problems.length === nodes ? "No node answers" : `${countText(problems.length, "node does", "nodes do")} not answer`;
   const problem = problems.length > 0 ? `${silent}. ${[...named, ...more].join("; ")}` : "";
   showText(byId("problem"), error ? `The connection to the cluster is broken. ${error}` : problem);
+  byId("period").hidden = typeof data.period !== "string";
+  setText(byId("period-text"), data.period ? `The map shows the counts ${data.period}.` : "The nodes have no figures of this period.");
+  showText(byId("notes"), (data.notes ?? []).join(" "));
   showText(byId("exclusions"), exclusionsText(data.exclusions));
-  const missing = omitted >= NONE ? `, ${rateText(omitted)} not shown because the table of a node is full` : "";
+  const missing = omitted >= NONE ? `, ${perSecondText(omitted)} not shown because the table of a node is full` : "";
   setText(byId("state"), countText(nodes - problems.length, "node", "nodes") + missing);
 }
 
@@ -210,7 +240,8 @@ async function refresh() {
   clearTimeout(timer);
   requests += 1;
   const request = requests;
-  const response = fetch(`traffic?selected=${encodeURIComponent(state.selected)}`, { signal: AbortSignal.timeout(5 * PATIENCE) });
+  const query = new URLSearchParams({ selected: state.selected, ...periodQuery(state.period) });
+  const response = fetch(`traffic?${query}`, { signal: AbortSignal.timeout(5 * PATIENCE) });
   const late = setTimeout(() => request === requests && showSilence("It still waits for the cluster, or hangs."), PATIENCE);
   const answer = await response.then((one) => one.json()).catch(() => null);
   clearTimeout(late);
@@ -225,10 +256,12 @@ async function refresh() {
     showSilence("Start it again, and open the address that it prints.");
     return;
   }
+  // Another time has other boxes.
+  const isOtherTime = data !== null && (data.period ?? null) !== (answer.period ?? null);
   [data, receivedAt] = [answer, new Date()];
   document.body.classList.remove("stale");
   showState();
-  draw();
+  draw(isOtherTime && scene.isFitted());
 }
 
 document.addEventListener("visibilitychange", () => {
@@ -245,6 +278,15 @@ for (const [id, isTable] of Object.entries({ "show-map": false, "show-table": tr
     draw(scene.isFitted());
   });
 }
+
+for (const span of Object.keys(SPANS)) {
+  byId(`span-${span}`).addEventListener("click", () => {
+    state.span = span;
+    keepState();
+    draw();
+  });
+}
+byId("present").addEventListener("click", () => showPeriod(null));
 
 const search = inputById("search");
 function searchFor(text) {

@@ -15,7 +15,7 @@ const FIGURES = [
   ["Failed", (link) => shareText(failedShare(link)) || "–", failedShare],
   ["Time to connect", (link) => timeText(link.connectSeconds), (link) => link.connectSeconds ?? -1],
   ["Round trip", (link) => timeText(link.rttSeconds), (link) => link.rttSeconds ?? -1],
-  ["Open", (link) => String(link.open), (link) => link.open],
+  ["Open", (link) => (units.areCounts ? "–" : String(link.open)), (link) => link.open],
   ["Sent", (link) => bytesText(link.sentBytes), (link) => link.sentBytes],
   ["Received", (link) => bytesText(link.receivedBytes), (link) => link.receivedBytes],
   ["Requests", (link) => workText(link) || "–", (link) => link.requests + link.turns],

@@ -1,14 +1,25 @@
-// The last hour of the selected vertex or of the whole view, as three charts.
+// An hour, a day or a week of the selected vertex or of the whole view, as three charts.
 "use strict";
 
 /**
  * The server's response: the types of `history.rs`.
  * @typedef {Summary & Connections & {isPartial: boolean}} Minute
- * @typedef {{step: number, isClient: boolean, points: (Minute | null)[], notes: string[]}} Course
+ * @typedef {{step: number, end: number, isClient: boolean, points: (Minute | null)[], notes: string[]}} Course
  * @typedef {{style: string, value: (minute: Minute) => number | null, text: (value: number, minute: Minute) => string,
  *   isOptional: boolean}} Series `value` is null where it is not known; an optional series is left out while it has nothing but zeros
  * @typedef {{title: string, scale: (value: number) => string, series: Series[]}} Chart
  */
+
+/** @typedef {{from: number, until: number}} Period in seconds since 1970 */
+
+/** The lengths of the time line in seconds, the shortest first. */
+const SPANS = { hour: 3600, day: 86_400, week: 604_800 };
+
+/** A time such as `2027-01-31T14:05:00Z`. */
+const isoText = (seconds) => new Date(seconds * 1000).toISOString().replace(".000", "");
+
+/** The parameters of a request about a period. */
+const periodQuery = (period) => (period ? { since: String(period.until - period.from), until: String(period.until) } : {});
 
 /** Milliseconds between two requests. */
 const COURSE_INTERVAL = 20_000;
@@ -33,10 +44,10 @@ function chartsOf(minutes) {
   /** @param {Minute} one */
   const isCounted = (one) => one.requests + one.turns > 0;
   const rates = [
-    series("plain", (one) => one.requests, (rate) => rateText(rate).replace("/s", " req/s")),
-    series("turns", (one) => one.turns, (rate) => rateText(rate).replace("/s", " turns/s")),
+    series("plain", (one) => one.requests, (rate) => perSecondText(rate, " req")),
+    series("turns", (one) => one.turns, (rate) => perSecondText(rate, " turns")),
   ];
-  const connections = series("plain", (one) => one.opened, (rate) => rateText(rate).replace("/s", " connections/s"), false);
+  const connections = series("plain", (one) => one.opened, (rate) => perSecondText(rate, " connections"), false);
   const errors = [
     series("erring", (one) => (isCounted(one) && errorsText(one) !== "?" ? errorShare(one) : null), (_, one) => errorsText(one), false),
     series("failing", (one) => (one.opened + one.failed > 0 ? failedShare(one) : null), (share) => `${percentText(share)} not connected`),
@@ -50,7 +61,7 @@ function chartsOf(minutes) {
   /** @param {Series[]} all */
   const used = (all) => all.filter(({ value, isOptional }) => minutes.some((one) => (isOptional ? value(one) > 0 : value(one) !== null)));
   return [
-    { title: "Rate", scale: rateText, series: used(minutes.some(isCounted) ? rates : [connections]) },
+    { title: "Rate", scale: perSecondText, series: used(minutes.some(isCounted) ? rates : [connections]) },
     { title: "Errors", scale: percentText, series: used(errors) },
     { title: "Latency", scale: timeText, series: used(times) },
   ];
@@ -66,13 +77,27 @@ function lineOf(values, top) {
   return values.map((value, index) => (value === null ? "" : step(value, index))).join("");
 }
 
-/** The time line in the page. */
-function createTimeline() {
+/**
+ * The time line in the page.
+ * @param {(period: Period) => void} show is called with the point that the user has picked
+ */
+function createTimeline(show) {
   /** @type {Course} */
-  let course = { step: 60, isClient: false, points: [], notes: [] };
+  let course = { step: 60, end: 0, isClient: false, points: [], notes: [] };
   let [query, name, askedAt] = ["", "", -Infinity];
   /** @type {number | null} The index of the minute that the user points at. */
   let chosen = null;
+  /** @type {Period | null} The one that the map shows. */
+  let shown = null;
+  /** The words for its length, such as `Last hour`. */
+  let heading = "";
+
+  /** @returns {Period} */
+  const periodAt = (index) => {
+    const until = course.end - (course.points.length - 1 - index) * course.step;
+    return { from: until - course.step, until };
+  };
+  const pick = () => course.points.length > 0 && show(periodAt(chosen ?? course.points.length - 1));
 
   /** @param {number | null} index */
   function choose(index) {
@@ -83,9 +108,14 @@ function createTimeline() {
   function createChart() {
     const picture = svgElement("svg");
     setAttributes(picture, { preserveAspectRatio: "none", "aria-hidden": true });
-    picture.addEventListener("pointermove", ({ clientX }) => {
+    const point = ({ clientX }) => {
       const { left, width } = picture.getBoundingClientRect();
       choose(Math.floor(((clientX - left) / width) * course.points.length));
+    };
+    picture.addEventListener("pointermove", point);
+    picture.addEventListener("click", (event) => {
+      point(event);
+      pick();
     });
     picture.addEventListener("pointerleave", () => choose(null));
     return element("figure", "", [element("figcaption"), picture, element("span", "top")]);
@@ -106,8 +136,10 @@ function createTimeline() {
     setText(topNode, top > 0 ? scale(top) : "");
     /** @param {(number | null)[]} all */
     const marks = (all) => all.map((value, index) => (value === null ? "" : `M${index} ${-MARK_HEIGHT / 1.5}h1`)).join("");
+    const isShown = ({ from, until }) => shown !== null && until > shown.from && from < shown.until;
     const paths = [
       ["gaps", points.map((one, index) => (!one || one.isPartial ? `M${index} 0h1v1h-1z` : "")).join("")],
+      ["shown", points.map((_, index) => (isShown(periodAt(index)) ? `M${index} 0h1v1h-1z` : "")).join("")],
       ...series.map(({ style }, index) => [style, MARKS.includes(style) ? marks(values[index]) : lineOf(values[index], top)]).reverse(),
       ["cursor", chosen === null ? "" : `M${chosen + 0.5} 0v1`],
     ];
@@ -116,15 +148,15 @@ function createTimeline() {
   }
 
   function draw() {
-    const { points, step, isClient, notes } = course;
-    const title = `Last hour: ${isClient ? "calls of " : ""}${name}`;
-    const age = ((points.length - 1 - (chosen ?? points.length - 1)) * step) / 60;
+    const { points, isClient, notes } = course;
+    const title = `${heading}: ${isClient ? "calls of " : ""}${name}`;
+    const { from, until } = periodAt(chosen ?? points.length - 1);
     const partial = points.at(chosen ?? -1)?.isPartial ? ", not of all nodes" : "";
     setText(byId("timeline-title"), title);
     setAttributes(byId("timeline-title"), { title });
-    setText(byId("timeline-notes"), notes.length > 0 ? "Shaded minutes are incomplete. Point here for the reason." : "");
+    setText(byId("timeline-notes"), notes.length > 0 ? "Shaded times are incomplete. Point here for the reason." : "");
     setAttributes(byId("timeline-notes"), { title: notes.join("\n") });
-    const time = age === 0 ? "The last minute" : `${countText(age, "minute", "minutes")} ago`;
+    const time = `${isoText(from).slice(5, 16).replace("T", " ")} to ${isoText(until).slice(11, 16)} UTC`;
     setText(byId("timeline-time"), points.length > 0 ? time + partial : "");
     showItems(byId("charts"), chartsOf(points.filter(Boolean)), (chart) => chart.title, createChart, updateChart);
   }
@@ -133,6 +165,8 @@ function createTimeline() {
   byId("charts").addEventListener("keydown", ({ key }) => {
     if (key === "ArrowLeft" || key === "ArrowRight") {
       choose((chosen ?? course.points.length - 1) + (key === "ArrowLeft" ? -1 : 1));
+    } else if (key === "Enter") {
+      pick();
     }
   });
 
@@ -140,11 +174,19 @@ function createTimeline() {
     /**
      * Asks for the time line of a vertex, or else of namespaces, unless that has happened lately.
      * @param {VertexRow | undefined} vertex
-     * @param {Set<string> | null} namespaces
+     * @param {{namespaces: Set<string> | null, span: string, period: Period | null}} state
      */
-    async follow(vertex, namespaces) {
+    async follow(vertex, { namespaces, span, period }) {
       const names = [...(namespaces ?? [])];
-      const wanted = String(new URLSearchParams({ selected: vertex?.id ?? "", namespaces: names.join(",") }));
+      // It ends now, unless the period would then be left out.
+      const isEarlier = period !== null && period.from < Date.now() / 1000 - SPANS[span] + 60;
+      const until = isEarlier ? String(Math.ceil(period.until / SPANS.hour) * SPANS.hour) : "";
+      const wanted = String(new URLSearchParams({ selected: vertex?.id ?? "", namespaces: names.join(","), since: String(SPANS[span]), until }));
+      heading = `${isEarlier ? "That" : "Last"} ${span}`;
+      if (String(Object.values(period ?? {})) !== String(Object.values(shown ?? {}))) {
+        shown = period;
+        draw();
+      }
       if (wanted === query && performance.now() - askedAt < COURSE_INTERVAL) {
         return;
       }

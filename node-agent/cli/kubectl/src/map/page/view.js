@@ -17,12 +17,13 @@
  *   moreRoutes: number, dns: Record<string, number>, dnsSeconds: number | null}} Selected
  * @typedef {{node: string, by: string, since: string}} Exclusion
  * @typedef {{nodes: number, problems: {node: string, message: string}[], error: string | null, omitted: number,
- *   exclusions: Exclusion[], vertices: VertexRow[], links: Link[], selected: Selected | null}} Graph
+ *   exclusions: Exclusion[], vertices: VertexRow[], links: Link[], selected: Selected | null, period?: string | null,
+ *   notes?: string[]}} Graph
  */
 
 /**
- * @typedef {VertexRow & {group: string, inside?: VertexRow[], policies?: string[]}} ShownVertex `inside` has the vertices of a folded
- *   namespace, and `policies` those that refuse its connections
+ * @typedef {VertexRow & {group: string, inside?: VertexRow[], policies?: string[], ports?: string[]}} ShownVertex `inside` has the
+ *   vertices of a folded namespace, `policies` those that refuse its connections, and `ports` those at which it is called
  * @typedef {{vertices: ShownVertex[], links: Link[], exclusions?: Exclusion[]}} ShownGraph
  * @typedef {{text: string, style: string}} Row a row of a label; its style is `failing`, `erring` or empty
  */
@@ -44,16 +45,17 @@ const POD_SUFFIX = /^(-[0-9b-df-hj-np-tv-xz]+)+$/;
 
 const short = (value) => (value < 9.95 ? value.toFixed(1) : value.toFixed(0));
 
-/** A rate with its unit: `0.3/s`, `12/s`, `4.2k/s`. */
-function rateText(rate) {
-  if (rate < NONE) {
-    return "0/s";
-  }
-  if (rate < 0.095) {
-    return "<0.1/s";
-  }
-  return rate < 9995 ? `${short(rate)}/s` : `${short(rate / 1000)}k/s`;
+/** Whether the graph's figures are the counts of a period instead of rates. The page sets it for each response. */
+const units = { areCounts: false };
+
+/** A rate with its unit: `0.3/s`, `12 req/s`, `4.2k/s`. */
+function perSecondText(rate, noun = "") {
+  const number = rate < 9995 ? short(rate) : `${short(rate / 1000)}k`;
+  return `${rate < NONE ? "0" : rate < 0.095 ? "<0.1" : number}${noun}/s`;
 }
+
+/** A rate, or in a period the exact count. */
+const rateText = (rate, noun = "") => (units.areCounts ? Math.round(rate).toLocaleString("en") + noun : perSecondText(rate, noun));
 
 /** A time with its unit; a dash if it is not known. */
 function timeText(seconds) {
@@ -66,14 +68,14 @@ function timeText(seconds) {
   return seconds < 1 ? `${short(seconds * 1e3)} ms` : `${short(seconds)} s`;
 }
 
-/** Bytes per second. */
+/** Bytes per second, or of a period. */
 function bytesText(rate) {
-  const units = ["B", "kB", "MB", "GB"];
+  const names = ["B", "kB", "MB", "GB", "TB"];
   let [value, unit] = [rate, 0];
-  while (value >= 999.5 && unit < units.length - 1) {
+  while (value >= 999.5 && unit < names.length - 1) {
     [value, unit] = [value / 1000, unit + 1];
   }
-  return `${unit === 0 ? value.toFixed(0) : short(value)} ${units[unit]}/s`;
+  return `${unit === 0 ? value.toFixed(0) : short(value)} ${names[unit]}${units.areCounts ? "" : "/s"}`;
 }
 
 /** The part of connections that fail, from 0 to 1. */
@@ -123,8 +125,8 @@ function errorsText(work) {
  * @param {Summary} work
  */
 function workText(work) {
-  const [rate, unit] = hasMostlyTurns(work) ? [work.turns, " turns/s"] : [work.requests, " req/s"];
-  return rate >= NONE ? rateText(rate).replace("/s", unit) : "";
+  const [rate, unit] = hasMostlyTurns(work) ? [work.turns, " turns"] : [work.requests, " req"];
+  return rate >= NONE ? rateText(rate, unit) : "";
 }
 
 /**
@@ -194,7 +196,11 @@ function activityText(link) {
   }
   // Where all fail, the rate of the attempts says more than a zero.
   const rate = link.opened < NONE ? link.failed : link.opened;
-  return rate < NONE ? "quiet" : rateText(rate) + after(link.connectSeconds);
+  if (rate < NONE) {
+    // Datagrams have no connections.
+    return allBytes(link) >= 0.5 ? [...new Set(link.ports.map((port) => port.split("/")[1]).filter(Boolean))].join(", ") : "quiet";
+  }
+  return rateText(rate, units.areCounts ? " conn." : "") + after(link.connectSeconds);
 }
 
 /** The names of protocols. */
@@ -334,11 +340,13 @@ function shownGraph(graph, { namespaces, dns }) {
     (link) => (dns || !link.dns) && (isChosen(link.from) || isChosen(link.to)),
   );
   const ends = groupedBy(links.flatMap(({ from, to, policies = [] }) => [from, to].map((id) => ({ id, policies }))), ({ id }) => id);
+  const incoming = groupedBy(graph.links, ({ to }) => to);
   const vertices = graph.vertices.filter(({ id }) => ends.has(id)).map((vertex) => ({
     ...vertex,
     // What is in no namespace is a group of its own.
     group: vertex.namespace || vertex.id,
     policies: [...new Set(ends.get(vertex.id).flatMap(({ policies }) => policies))],
+    ports: (incoming.get(vertex.id) ?? []).flatMap(({ ports = [] }) => ports),
   }));
   return { vertices, links, exclusions: graph.exclusions };
 }
@@ -415,24 +423,25 @@ function emptyText(graph, shown, { search, namespaces }) {
   if (graph.links.length === 0) {
     // If no node answers, there may be connections, and another text has the reason.
     const isUnknown = graph.error || (graph.nodes > 0 && graph.problems.length === graph.nodes);
-    return isUnknown ? "" : "No connections yet. They appear here as soon as pods talk to each other.";
+    const none = units.areCounts ? "The nodes have no traffic of this period." : "No connections yet. They appear here as soon as pods talk to each other.";
+    return isUnknown ? "" : none;
   }
   if (shown.links.length > 0) {
-    return `No workload, pod, Service, route object or refusing policy matches “${search}”.`;
+    return `No workload, pod, Service, route object, port or refusing policy matches “${search}”.`;
   }
-  return namespaces === null
-    ? "Only DNS queries at the moment."
-    : "The chosen namespaces have no connections at the moment.";
+  const when = units.areCounts ? "in this period" : "at the moment";
+  return namespaces === null ? `Only DNS queries ${when}.` : `The chosen namespaces have no connections ${when}.`;
 }
 
 /**
  * Whether a vertex matches what was typed into the search field. The name of a pod begins with that of its workload.
- * @param {VertexRow & {policies?: string[]}} vertex
+ * @param {VertexRow & {policies?: string[], ports?: string[]}} vertex
  * @param {string} search
  */
 function matches(vertex, search) {
   const text = [fullName(vertex), vertex.kind, ...(vertex.policies ?? [])].join(" ").toLowerCase();
   const owners = typeOf(vertex.id) === "workload" ? [vertex.name, fullName(vertex)] : [];
   const isPod = (word) => owners.some((name) => word.startsWith(name) && POD_SUFFIX.test(word.slice(name.length)));
-  return search.toLowerCase().split(/\s+/).every((word) => text.includes(word) || isPod(word));
+  const isPort = (word) => (vertex.ports ?? []).some((port) => [port.toLowerCase(), port.split("/")[0]].includes(word));
+  return search.toLowerCase().split(/\s+/).every((word) => text.includes(word) || isPod(word) || isPort(word));
 }

@@ -31,8 +31,10 @@ function answerElements({ verdict, summary, path, evidence, next, unseen }) {
 function createWhy() {
   let selected = "";
   let search = new AbortController();
+  /** @type {Period | null} The one that the map shows. */
+  let period = null;
 
-  /** @param {string} since seconds; empty for the present */
+  /** @param {string} since seconds before now; empty for the time of the map */
   async function ask(since) {
     search.abort();
     search = new AbortController();
@@ -41,11 +43,11 @@ function createWhy() {
     setAttributes(byId("why-hour"), { "aria-pressed": since !== "" });
     setText(byId("why-title"), "Why");
     setText(byId("why-answer"), "Asking the nodes …");
-    const elements = await fetch(`why?${new URLSearchParams({ selected, since })}`, { signal })
+    const elements = await fetch(`why?${new URLSearchParams({ selected, since, ...periodQuery(period) })}`, { signal })
       .then(async (response) => (response.ok ? answerElements(await response.json()) : [`Unknown: ${await response.text()}`]))
       .catch(() => ["“kubectl skep map” does not answer."]);
     if (!signal.aborted) {
-      setText(byId("why-title"), `Why, as of ${new Date().toLocaleTimeString()}`);
+      setText(byId("why-title"), period ? "Why, in this period" : `Why, as of ${new Date().toLocaleTimeString()}`);
       byId("why-answer").replaceChildren(...elements);
     }
   }
@@ -55,16 +57,20 @@ function createWhy() {
 
   return {
     /**
-     * Searches when another vertex is selected.
+     * Searches when another vertex or period is selected.
      * @param {VertexRow | undefined} vertex
+     * @param {Period | null} shown
      */
-    follow(vertex) {
-      const before = selected;
+    follow(vertex, shown) {
+      const subject = () => String([selected, period?.from, period?.until]);
+      const before = subject();
+      period = shown;
+      byId("why-times").hidden = period !== null;
       selected = vertex && hasCauses(vertex) ? vertex.id : "";
       byId("why").hidden = selected === "";
       if (selected === "") {
         search.abort();
-      } else if (selected !== before) {
+      } else if (subject() !== before) {
         ask("");
       }
     },

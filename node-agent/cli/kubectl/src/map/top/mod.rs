@@ -4,14 +4,16 @@ mod table;
 mod text;
 
 use super::cluster;
-use crate::agents::{HOUR, LIMITATION};
-use crate::flows::history::seconds;
+use crate::agents::{LIMITATION, Viewer};
 use crate::output::{self, WIDTH};
+use crate::period::{FilterFlags, HOUR, MINUTE, Period, PeriodFlags};
 use crate::trace::namespace;
 use crate::{Output, pods};
 use anyhow::{Result, ensure};
 use clap::ValueEnum;
+use jiff::Timestamp;
 use skep_client::{ClientExt as _, Collection, HttpClient};
+use skep_reports::{Events, HistoryQuery};
 use std::io::{IsTerminal as _, stdout};
 use std::time::Duration;
 use table::Table;
@@ -37,9 +39,13 @@ pub(crate) struct Options {
     /// Show a row for each route, method or command.
     #[arg(long)]
     routes: bool,
-    /// Show the averages of this time before now, such as 30m, and exit. Nodes keep up to one hour.
-    #[arg(long, value_name = "TIME", value_parser = seconds)]
-    since: Option<u32>,
+    #[command(flatten)]
+    period: PeriodFlags,
+    /// With --since: show the counts of the period instead of rates.
+    #[arg(long, requires = "since")]
+    counts: bool,
+    #[command(flatten)]
+    filter: FilterFlags,
     /// The figure by which rows are ordered.
     #[arg(long, value_name = "FIGURE", default_value = "requests")]
     sort_by: Order,
@@ -51,23 +57,6 @@ pub(crate) struct Options {
     output: Output,
 }
 
-impl Options {
-    fn seconds(&self) -> u32 {
-        self.since.unwrap_or(RECENT).min(HOUR)
-    }
-
-    /// Warnings about what they ask for in vain. `missing` are those of their namespaces that do not exist.
-    fn warnings(&self, missing: &[&str]) -> Vec<String> {
-        let too_long = self.since.filter(|since| *since > HOUR);
-        let too_long =
-            too_long.map(|_| "Nodes keep one hour, so the table covers no more than that.".to_owned());
-        let missing = missing
-            .iter()
-            .map(|name| format!("There is no namespace {name}; `kubectl get namespaces` lists all."));
-        missing.chain(too_long).collect()
-    }
-}
-
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Order {
     Requests,
@@ -77,35 +66,39 @@ enum Order {
 }
 
 /// Prints the table once, or until Ctrl-C is pressed.
-pub(crate) async fn run(client: &HttpClient, options: &Options) -> Result<()> {
+pub(crate) async fn run(client: &HttpClient, namespace: &str, options: &Options) -> Result<()> {
     tokio::select! {
-        shown = show(client, options) => shown,
+        shown = show(client, namespace, options) => shown,
         pressed = tokio::signal::ctrl_c() => Ok(pressed?),
     }
 }
 
-async fn show(client: &HttpClient, options: &Options) -> Result<()> {
+async fn show(client: &HttpClient, namespace: &str, options: &Options) -> Result<()> {
     let size = || {
         console::Term::stdout()
             .size_checked()
             .map(|(rows, columns)| (usize::from(rows), usize::from(columns)))
     };
-    ensure!(!crate::agents::nodes(client).await?.is_empty(), "the cluster has no nodes");
-    let (pods, seconds) = (pods::watch(client).await, options.seconds());
+    let period = options.period.period(Timestamp::now())?.unwrap_or(Period::last(RECENT));
+    let viewer = Viewer::new(client, options.namespaces.first().map_or(namespace, String::as_str));
+    ensure!(!viewer.nodes().await?.is_empty(), "the cluster has no nodes");
+    let pods = pods::watch(&viewer).await;
+    // The times of figures help to name them.
+    let step = if period.seconds > HOUR { period.seconds } else { period.seconds.clamp(RECENT, 10 * MINUTE) };
+    let query = HistoryQuery { events: Events::None, filter: options.filter.filter(), ..period.query(step) };
     let read = async || {
-        let mut table = Table::of(&cluster::history(client, &pods, seconds, seconds).await, options);
+        let mut table = Table::of(&cluster::history(&viewer, &pods, &query).await.0, period.seconds, options);
         // A namespace with rows exists, or has until lately.
         let has_rows = |name: &&String| table.workloads.iter().any(|row| row.name.namespace == **name);
-        let mut missing = Vec::new();
         for name in options.namespaces.iter().filter(|name| !has_rows(name)) {
             if let Ok(None) = client.find(&Collection::core("namespaces").object(name.as_str())).await {
-                missing.push(name.as_str());
+                table.gaps.push(format!("There is no namespace {name}; `kubectl get namespaces` lists all."));
             }
         }
-        table.gaps.extend(options.warnings(&missing));
+        table.gaps.extend(viewer.limitation());
         table
     };
-    if options.once || options.since.is_some() || options.output == Output::Json || !stdout().is_terminal() {
+    if options.once || options.period.is_set() || options.output == Output::Json || !stdout().is_terminal() {
         let table = read().await;
         let text = match options.output {
             Output::Json => serde_json::to_string_pretty(&table)? + "\n",

@@ -1,9 +1,10 @@
 //! The rows of `top`. Pure: no clock or I/O.
 
 use super::{Options, Order};
-use crate::map::history::{Activity, History, Named};
+use crate::map::history::{Activity, History, Named, Sum};
 use crate::map::vertex::{End, Vertex};
 use crate::map::work::{self, Connections, Rates, Summary, Work};
+use jiff::Timestamp;
 use serde::Serialize;
 use skep_reports::Measure;
 use std::collections::BTreeMap;
@@ -61,7 +62,7 @@ struct Sums {
     as_client: Rates,
 }
 
-/// Rates are per second.
+/// Rates are per second, unless the table has counts.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Row {
@@ -75,7 +76,7 @@ pub(super) struct Row {
     pub(super) incoming: Connections,
     /// Its own connections.
     pub(super) outgoing: Connections,
-    /// Bytes of its TCP connections, as a client and as a server.
+    /// Bytes of its connections and datagrams, as a client and as a server.
     pub(super) received_bytes: f64,
     pub(super) sent_bytes: f64,
     /// Whether it has answered on connections that are not counted: those that a node opens to its own pods without a Service.
@@ -132,12 +133,34 @@ impl Row {
             || self.work.client_seconds.is_some()
             || self.incoming.retransmitted_share.is_some();
         let is_workload = !self.name.workload.is_empty();
-        is_notable || (is_workload && if self.counted { !options.routes } else { self.bytes() >= 0.5 })
+        // Over a long time, a single connection has almost no rate.
+        let has_traffic = self.bytes() > 0.0 || self.incoming.opened + self.outgoing.opened > 0.0;
+        let is_chosen = options.filter.filter() != skep_reports::TrafficFilter::default();
+        is_notable
+            || if is_workload && self.counted {
+                !options.routes
+            } else {
+                has_traffic && (is_workload || is_chosen)
+            }
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Extent(pub(super) Timestamp, pub(super) Timestamp);
+
+impl Serialize for Extent {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_map([("from", self.0.to_string()), ("until", self.1.to_string())])
     }
 }
 
 #[derive(Debug, Serialize)]
 pub(super) struct Table {
+    /// The time that the figures cover; `None` if no node has any.
+    #[serde(flatten)]
+    pub(super) period: Option<Extent>,
+    /// Whether they are counts instead of rates.
+    pub(super) counts: bool,
     /// Workloads, or their pods or routes.
     pub(super) workloads: Vec<Row>,
     /// Servers that are no pods, and Services without endpoints.
@@ -149,7 +172,8 @@ pub(super) struct Table {
 }
 
 impl Table {
-    pub(super) fn of(history: &History, options: &Options) -> Self {
+    /// `seconds` is the length of the period that was asked for.
+    pub(super) fn of(history: &History, seconds: u32, options: &Options) -> Self {
         let is_chosen = |namespace: &str| {
             options.all_namespaces
                 || options.namespaces.is_empty()
@@ -160,7 +184,9 @@ impl Table {
         for name in history.counted.iter().filter_map(chosen_pod) {
             rows.entry(name).or_default().is_counted = true;
         }
-        for (named, activity) in history.activity((f64::from(options.seconds()), 0.0), |_| true) {
+        for (named, activity) in
+            history.activity(if options.counts { Sum::Counts } else { Sum::Rates }, |_| true)
+        {
             if let (Activity::Connections(rates), Some(client)) = (&activity, chosen_pod(&named.client)) {
                 rows.entry(client).or_default().as_client.add(rates);
             }
@@ -191,7 +217,16 @@ impl Table {
         let mut rows: Vec<Row> = rows.into_iter().map(Row::of).filter(|row| row.is_shown(options)).collect();
         rows.sort_by(|a, b| order(a, b, options));
         let (workloads, servers) = rows.into_iter().partition(|row| !row.name.workload.is_empty());
-        Self { workloads, servers, problems: history.problems.clone(), gaps: history.gaps(options.seconds()) }
+        let (period, counts) =
+            (history.past.extent().map(|(from, until)| Extent(from, until)), options.counts);
+        Self {
+            period,
+            counts,
+            workloads,
+            servers,
+            problems: history.problems.clone(),
+            gaps: history.past.gaps(seconds),
+        }
     }
 
     /// All rows in their order.

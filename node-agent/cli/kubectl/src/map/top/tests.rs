@@ -14,9 +14,14 @@ fn options(flags: &str) -> Options {
     options
 }
 
+fn table(history: &History, options: &Options) -> Table {
+    let period = options.period.period(Timestamp::now()).unwrap();
+    Table::of(history, period.map_or(RECENT, |period| period.seconds), options)
+}
+
 fn text(history: &History, flags: &str) -> String {
     let options = options(flags);
-    Table::of(history, &options).text(&options, (24, WIDTH))
+    table(history, &options).text(&options, (24, WIDTH))
 }
 
 /// One node with these figures in ten seconds, on which the pods of the client `web` are counted.
@@ -64,7 +69,7 @@ shop/web  not counted       -       -       -  2.5MB   500B
 To count: `kubectl annotate namespace NAME skep.dev/request-metrics=true`
 ";
     assert_eq!(text(&history, ""), expected);
-    let row = &json!(Table::of(&history, &options("")))["workloads"][0];
+    let row = &json!(table(&history, &options("")))["workloads"][0];
     let released = json!({"namespace": "shop", "workload": "db", "protocols": ["postgresql"], "requests": 1200.0,
         "errors": 30.0, "requestSeconds": 0.00025, "receivedBytes": 500.0, "sentBytes": 2_500_000.0});
     for (field, value) in released.as_object().unwrap() {
@@ -156,7 +161,7 @@ fn failed_connections_and_a_lossy_network_are_told() {
 #[test]
 fn since_tells_what_the_nodes_cannot() {
     // An agent that was just asked answers with its last reading.
-    assert!(history([answer(&[(12.0, 1.4)], Vec::new(), &[])]).gaps(RECENT).is_empty());
+    assert!(history([answer(&[(12.0, 1.4)], Vec::new(), &[])]).past.gaps(RECENT).is_empty());
     let all = vec![(subject(Measure::Calls, pod("api-1"), "http"), calls(900, 90, 0.001))];
     let mut young = answer(&[(180.0, 0.0)], Vec::new(), &[]);
     young.timeline.as_mut().unwrap().intervals[0].omitted = 1;
@@ -164,7 +169,7 @@ fn since_tells_what_the_nodes_cannot() {
     let text = lines(&history, "--since 30m").join(" ");
     for expected in [
         "shop/api http 1.0/s 10.0%",
-        "n1 has only the last 3m0s: an agent keeps",
+        "n1 has only the last 3m0s of this period",
         "n1 has omitted figures",
         "node n2: its agent has sent no figures",
     ] {
@@ -187,7 +192,7 @@ fn any_names_and_numbers_fit_the_terminal() {
     let history = node(all.collect());
     for (flags, height) in [("", 24), ("", 1000), ("--pods --routes", 24)] {
         let options = options(flags);
-        let text = Table::of(&history, &options).text(&options, (height, WIDTH));
+        let text = table(&history, &options).text(&options, (height, WIDTH));
         assert!(
             text.lines().count() < height && text.lines().all(|line| line.chars().count() <= WIDTH),
             "{text}"
@@ -199,19 +204,31 @@ fn any_names_and_numbers_fit_the_terminal() {
 }
 
 #[test]
-fn missing_namespace_and_more_than_an_hour_have_warnings() {
-    assert!(options("--since 1h").warnings(&[]).is_empty());
-    let options = options("-n nosuch --since 2h");
-    let [namespace, time] = &options.warnings(&["nosuch"])[..] else { panic!("expected two warnings") };
-    assert!(namespace.contains("no namespace nosuch") && time.contains("one hour"));
-    assert_eq!(options.seconds(), HOUR);
+fn counts_are_exact_and_name_their_period() {
+    let connections = Figures { count: 4, errors: 1, sent_bytes: 90_000_000_000_001, ..Figures::default() };
+    let all = vec![
+        (subject(Measure::Calls, pod("db-1"), "http"), calls(123_456_789, 7, 0.001)),
+        (subject(Measure::Connections, pod("db-1"), "TCP"), connections),
+    ];
+    let history = history([answer(&[(604_800.0, 300.0), (300.0, 0.0)], all, &[])]);
+    let flags = "--since 7d --counts";
+    assert_eq!(
+        lines(&history, flags),
+        ["shop/db http 246913578 14 1.0ms 180TB 0B 6", "! 25.0% of connections to it fail (2)"]
+    );
+    assert!(text(&history, flags).contains("Counts from 2025-12-25 01:00:00 to 2026-01-01 01:00:00 UTC."));
+    let json = json!(table(&history, &options(flags)));
+    assert_eq!(
+        json!([json["until"], json["workloads"][0]["receivedBytes"]]),
+        json!(["2026-01-01T01:00:00Z", 180_000_000_000_002.0])
+    );
 }
 
 #[test]
 fn errors_of_earlier_requests_do_not_exceed_all_requests() {
     for count in [0, 10] {
         let history = node(vec![(subject(Measure::Calls, pod("db-1"), "http"), calls(count, 20, 0.001))]);
-        let row = &Table::of(&history, &options("")).workloads[0].work;
+        let row = &table(&history, &options("")).workloads[0].work;
         assert_eq!((row.requests, row.errors), (2.0, 2.0));
     }
 }

@@ -1,7 +1,7 @@
 //! The table of `top` as text. Pure: no clock or I/O.
 
 use super::Options;
-use super::table::{Name, Row, Table};
+use super::table::{Extent, Name, Row, Table};
 use crate::map::work::Connections;
 use crate::output::{fill, printable_line, warning};
 
@@ -16,31 +16,38 @@ const PROTOCOLS_WIDTH: usize = 12;
 /// The least share that is not rounded to 0.0%.
 const VISIBLE: f64 = 0.0005;
 
-/// Name, protocol or route, rate, errors, latency, and bytes in both directions.
-type Cells = [String; 7];
+/// Name, protocol or route, rate, errors, latency, bytes in both directions, and the connections to it.
+type Cells = [String; 8];
 
 impl Table {
     /// Fewer lines than `height`, of this width.
     pub(super) fn text(&self, options: &Options, (height, width): (usize, usize)) -> String {
         let rows: Vec<(&Row, Vec<Cells>)> =
-            self.rows(options).into_iter().map(|row| (row, cells(row))).collect();
+            self.rows(options).into_iter().map(|row| (row, cells(row, self.counts))).collect();
         let first = if options.pods { "POD" } else { "WORKLOAD" };
         let second = if options.routes { "ROUTE" } else { "PROTOCOL" };
-        let head = [first, second, "RATE", "ERRORS", "LATENCY", "IN/S", "OUT/S"].map(String::from);
+        let [rate, received, sent] =
+            if self.counts { ["COUNT", "IN", "OUT"] } else { ["RATE", "IN/S", "OUT/S"] };
+        let head = [first, second, rate, "ERRORS", "LATENCY", received, sent, "OPENED"].map(String::from);
         let all = || rows.iter().flat_map(|(_, lines)| lines).chain([&head]);
         let longest = |column: usize| all().map(|cells| cells[column].chars().count()).max().unwrap_or(0);
-        // The figures and the spaces between all columns have a fixed width.
-        let room = width.saturating_sub(if options.routes { 26 } else { 40 }).max(24);
+        // Counts are never rounded. The other figures have a fixed width.
+        let [rates, failures, opens] = [2, 3, 7].map(|column| longest(column).max(7));
+        let of_connections = if options.routes { 0 } else { 14 + if self.counts { opens + 1 } else { 0 } };
+        let room = width.saturating_sub(12 + rates + failures + of_connections).max(24);
         let seconds = longest(1).min((room / 2).max(room.saturating_sub(longest(0))));
         let firsts = longest(0).min(room - seconds);
-        let line = |[first, second, rate, errors, latency, received, sent]: &Cells| {
+        let line = |[first, second, rate, errors, latency, received, sent, opened]: &Cells| {
             let (first, second) = (shortened(first, firsts), shortened(second, seconds));
-            let bytes = if options.routes { String::new() } else { format!(" {received:>6} {sent:>6}") };
-            let line =
-                format!("{first:firsts$}  {second:seconds$} {rate:>7} {errors:>7} {latency:>7}{bytes}");
+            let opened = if self.counts { format!(" {opened:>opens$}") } else { String::new() };
+            let bytes =
+                if options.routes { String::new() } else { format!(" {received:>6} {sent:>6}{opened}") };
+            let line = format!(
+                "{first:firsts$}  {second:seconds$} {rate:>rates$} {errors:>failures$} {latency:>7}{bytes}"
+            );
             line.trim_end().to_owned() + "\n"
         };
-        let notes = self.notes(&all().collect::<Vec<_>>());
+        let notes = self.notes(&all().collect::<Vec<_>>(), options);
         let (mut text, mut free) = (line(&head), height.saturating_sub(notes.lines().count() + 3));
         for (index, (row, lines)) in rows.iter().enumerate() {
             let lines: String = lines.iter().map(line).chain(remarks(row, options)).collect();
@@ -58,7 +65,7 @@ impl Table {
     }
 
     /// What is missing, and what the cells mean.
-    fn notes(&self, lines: &[&Cells]) -> String {
+    fn notes(&self, lines: &[&Cells], options: &Options) -> String {
         let more =
             (self.problems.len() > 3).then(|| format!("{} more nodes are missing.", self.problems.len() - 3));
         let warnings = self.problems.iter().take(3).chain(&more).chain(&self.gaps).map(|text| warning(text));
@@ -79,7 +86,13 @@ impl Table {
             (has(NOT_COUNTED), "To count: `kubectl annotate namespace NAME skep.dev/request-metrics=true`"),
         ];
         let hints = hints.into_iter().filter(|(applies, _)| *applies).map(|(_, text)| fill("", text));
-        warnings.chain(hints).map(|note| note + "\n").collect()
+        let period = self.period.filter(|_| options.period.is_set()).map(|Extent(from, until)| {
+            let what = if self.counts { "Counts" } else { "Averages" };
+            fill("", &format!("{what} {}.", crate::period::text(from, until)))
+        });
+        let is_filtered = options.filter.filter() != skep_reports::TrafficFilter::default();
+        let filtered = is_filtered.then(|| "The figures are those of the selected traffic alone.".to_owned());
+        period.into_iter().chain(filtered).chain(warnings).chain(hints).map(|note| note + "\n").collect()
     }
 }
 
@@ -104,11 +117,25 @@ fn protocols_text(row: &Row) -> String {
 }
 
 /// The lines of a row: one for its requests and one for its turns, the busier one first.
-fn cells(row: &Row) -> Vec<Cells> {
+fn cells(row: &Row, are_counts: bool) -> Vec<Cells> {
     let (work, dash) = (&row.work, || "-".to_owned());
     let line = |what: &str, rate: String, errors: String, seconds: Option<f64>| {
         let latency = seconds.map_or_else(dash, time_text);
-        [String::new(), printable_line(what), rate, errors, latency, String::new(), String::new()]
+        [
+            String::new(),
+            printable_line(what),
+            rate,
+            errors,
+            latency,
+            String::new(),
+            String::new(),
+            String::new(),
+        ]
+    };
+    let rate_text = |rate| rate_text(rate, are_counts);
+    let errors_text = |errors: f64, unknown: f64, all: f64| match errors_text(errors, unknown, all) {
+        text if !are_counts || text == "-" || (text == "?" && errors == 0.0) => text,
+        _ => format!("{}{errors:.0}", if unknown > 0.0 { ">=" } else { "" }),
     };
     let what = if row.name.route.is_empty() { protocols_text(row) } else { row.name.route.clone() };
     let mut lines = Vec::new();
@@ -126,9 +153,14 @@ fn cells(row: &Row) -> Vec<Cells> {
         lines.push(line(if is_uncounted { NOT_COUNTED } else { "-" }, dash(), dash(), None));
     }
     let bytes = |rate| {
-        if row.bytes_unknown && rate == 0.0 { "?".to_owned() } else { scaled(rate, ["B", "kB", "MB", "GB"]) }
+        if row.bytes_unknown && rate == 0.0 {
+            "?".to_owned()
+        } else {
+            scaled(rate, ["B", "kB", "MB", "GB", "TB"])
+        }
     };
-    let [name, .., received, sent] = &mut lines[0];
+    let [name, .., received, sent, opened] = &mut lines[0];
+    *opened = rate_text(row.incoming.opened);
     (*name, *received, *sent) = (name_text(&row.name), bytes(row.received_bytes), bytes(row.sent_bytes));
     lines
 }
@@ -138,10 +170,10 @@ fn remarks(row: &Row, options: &Options) -> Option<String> {
     let work = &row.work;
     let failed = |Connections { opened, failed, .. }: Connections, whose: &str| {
         let share = share_text(failed / (opened + failed));
-        (failed > 0.0).then(|| format!("{share} of {whose} fail ({})", rate_text(failed)))
+        (failed > 0.0).then(|| format!("{share} of {whose} fail ({})", rate_text(failed, options.counts)))
     };
     let (unanswered, waiting) = (work.unanswered + work.unanswered_turns, work.waiting);
-    let tense = if options.since.is_some() { "waited" } else { "waiting" };
+    let tense = if options.period.is_set() { "waited" } else { "waiting" };
     let remarks = [
         (waiting > 0)
             .then(|| format!("{waiting} {tense}, the oldest for {}", time_text(work.waited_seconds))),
@@ -181,8 +213,14 @@ fn share_text(share: f64) -> String {
     }
 }
 
-fn rate_text(rate: f64) -> String {
-    if rate > 0.0 && rate < 0.05 { "<0.1/s".to_owned() } else { scaled(rate, ["/s", "k/s", "M/s"]) }
+fn rate_text(rate: f64, is_count: bool) -> String {
+    if is_count {
+        format!("{rate:.0}")
+    } else if rate > 0.0 && rate < 0.05 {
+        "<0.1/s".to_owned()
+    } else {
+        scaled(rate, ["/s", "k/s", "M/s"])
+    }
 }
 
 fn time_text(seconds: f64) -> String {

@@ -11,7 +11,7 @@ const LEVELS: usize = 2;
 
 /// The cgroups of the pods with these UIDs, below the one of all pods. Each has the value of its UID, and its inode number, which changes
 /// when it is made anew.
-pub(super) fn of_pods<T: Copy>(all: &Path, uids: &HashMap<Box<str>, T>) -> BTreeMap<PathBuf, (T, u64)> {
+pub(crate) fn of_pods<T: Copy>(all: &Path, uids: &HashMap<Box<str>, T>) -> BTreeMap<PathBuf, (T, u64)> {
     let mut found = BTreeMap::new();
     let mut level = vec![all.to_owned()];
     for _ in 0..LEVELS {
