@@ -141,9 +141,9 @@ fn send_load(cluster: &TestCluster) -> Result<Load> {
         let top: Value = serde_json::from_str(&top).unwrap_or_default();
         let edges = cluster.read("/api/v1/nodes/node-2/proxy/skep/edges");
         elements(&top["workloads"]).iter().any(|row| row["requests"] == requests as f64)
-            && elements(&edges["edges"])
-                .iter()
-                .all(|edge| edge["protocol"] != "TCP" || edge["opened"] == edge["closed"])
+            && elements(&edges["edges"]).iter().all(|edge| {
+                edge["protocol"] != "TCP" || edge["port"] != 8080 || edge["opened"] == edge["closed"]
+            })
     })?;
     Ok(Load { seconds: (from, (now() + 2).next_multiple_of(60)), requests, datagrams })
 }

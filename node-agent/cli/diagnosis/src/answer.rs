@@ -29,7 +29,7 @@ pub enum Verdict {
 pub enum Kind {
     /// A server answers slowly, and its dependencies do not explain it.
     Slow,
-    /// A server does not answer its requests.
+    /// A server does not answer its requests, or a CronJob waits for a Job that does not end.
     Waiting,
     /// A server answers with errors.
     #[default]
@@ -74,7 +74,7 @@ pub enum Kind {
     Node,
     /// A Service has no ready endpoint.
     NoEndpoints,
-    /// A Service has stopped selecting some Ready pods, and the others are overloaded.
+    /// A Service selects the wrong pods: too few, which are overloaded, or some that do not serve.
     Selector,
     /// A client keeps connecting to the addresses of pods that are gone.
     StaleAddress,
@@ -144,6 +144,9 @@ pub struct Answer {
     pub next: String,
     /// What could not be seen.
     pub unseen: Vec<String>,
+    /// Client and server of a connection that is refused, as the arguments of a trace, which can tell where the server listens.
+    #[serde(skip)]
+    pub refused: Option<[String; 2]>,
 }
 
 pub(crate) fn found(cause: Cause, summary: String, next: String) -> Answer {

@@ -6,10 +6,14 @@ use crate::facts::{Facts, Pod, Target};
 use crate::loss::lossy_paths;
 use crate::objects::{Reported, described};
 use crate::words::{clock, counted, kubectl, listed};
-use skep_reports::Peer;
+use skep_reports::{Peer, ServiceName};
 use skep_views::Event;
+use skep_views::ingress::ServiceBackend;
+use skep_views::service::{Port, TargetPort};
 use std::net::IpAddr;
 
+/// The reason of the Event by which a CronJob reports a run that it has skipped. Its type is `Normal`.
+pub const SKIPPED_RUN: &str = "JobAlreadyActive";
 /// Seconds after which a controller should have reported about a new object.
 const REPORT: f64 = 60.0;
 /// Seconds for which a warning counts if nothing else is wrong.
@@ -47,7 +51,7 @@ fn warning<'a>(facts: &'a Facts, Reported { kind, meta, .. }: &Reported, seconds
 }
 
 fn of_object(facts: &Facts, object: &Reported) -> Option<Answer> {
-    let Reported { kind, meta, spec, status } = object;
+    let Reported { kind, meta, spec, status, backends } = object;
     let is_overdue = facts.age(meta.creation_timestamp) >= REPORT;
     let words = |event: &Event| format!("{}: {}", event.reason, event.message.trim_end_matches('.'));
     if let Some((part, condition)) = object.faults().next() {
@@ -58,6 +62,19 @@ fn of_object(facts: &Facts, object: &Reported) -> Option<Answer> {
     }
     if let Some(event) = warning(facts, object, f64::INFINITY).filter(|_| object.lacks_pods()) {
         return Some(blame(Kind::Config, object, &format!("lacks pods. {}", words(event))));
+    }
+    if let Some(text) = backends.iter().find_map(|backend| missing_port(facts, &meta.namespace, backend)) {
+        return Some(blame(Kind::Port, object, &text));
+    }
+    let is_skip = |event: &&Event| event.reason == SKIPPED_RUN && event.last_seen() > status.scheduled;
+    if warning(facts, object, f64::INFINITY).filter(is_skip).is_some() {
+        let began = clock(facts.now, facts.age(status.scheduled));
+        let text =
+            format!("skips its runs: the Job of {began} has not ended, and the concurrencyPolicy is Forbid");
+        return Some(Answer {
+            next: kubectl(&format!("get jobs -n {}", meta.namespace)),
+            ..blame(Kind::Waiting, object, &text)
+        });
     }
     if spec.is_suspended {
         return Some(blame(Kind::Suspended, object, "is suspended, and starts no pods"));
@@ -86,6 +103,30 @@ fn of_object(facts: &Facts, object: &Reported) -> Option<Answer> {
     }
     let event = warning(facts, object, FRESH)?;
     Some(unknown(format!("{object} has the warning {}.", words(event)), describe(object)))
+}
+
+/// The rest of a sentence about an Ingress whose backend names a port that the Service does not have.
+fn missing_port(
+    facts: &Facts,
+    namespace: &str,
+    ServiceBackend { name, port }: &ServiceBackend,
+) -> Option<String> {
+    let ports =
+        &facts.service(&ServiceName { namespace: namespace.to_owned(), name: name.to_string() })?.ports;
+    // An Ingress may also name the number of a targetPort.
+    let is_meant = |own: &Port| match port.number {
+        Some(number) => {
+            own.number() == Some(number) || own.target_port == Some(TargetPort::Number(number.into()))
+        }
+        None => own.name == port.name,
+    };
+    (!ports.is_empty() && !ports.iter().any(is_meant)).then(|| {
+        let wanted = port.number.map_or(port.name.to_string(), |number| number.to_string());
+        format!(
+            "leads to port {wanted} of Service {name}, which has only {}",
+            listed(ports.iter().filter_map(Port::number))
+        )
+    })
 }
 
 /// Pressure on the node of a pod that works so far.

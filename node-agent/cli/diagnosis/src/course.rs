@@ -24,6 +24,7 @@ pub(crate) struct Sums {
     pub(crate) count: f64,
     pub(crate) errors: f64,
     pub(crate) unanswered: f64,
+    pub(crate) rejected: f64,
     pub(crate) unknown: f64,
     pub(crate) timed: f64,
     pub(crate) seconds: f64,
@@ -71,6 +72,7 @@ impl Sums {
             count: (figures.count as f64).max(only(has_late_errors, figures.errors)),
             errors: only(has_errors, figures.errors),
             unanswered: only(has_errors, figures.unanswered),
+            rejected: figures.rejected as f64,
             unknown: figures.unknown as f64,
             timed: figures.timed as f64,
             seconds: usual_seconds(figures),
@@ -87,6 +89,7 @@ impl Sums {
         self.count += other.count * share;
         self.errors += other.errors * share;
         self.unanswered += other.unanswered * share;
+        self.rejected += other.rejected * share;
         self.unknown += other.unknown * share;
         self.timed += other.timed * share;
         self.seconds += other.seconds * share;

@@ -67,7 +67,7 @@ pub struct Facts {
     pub bad_certificate: Option<(String, String)>,
     /// The target's own objects, and the workloads, Services, autoscalers and budgets of its namespace.
     pub objects: Vec<Reported>,
-    /// The Events of the type `Warning` about those.
+    /// The Events of the type `Warning` in that namespace, except those about pods, and the Events about skipped runs of CronJobs.
     pub warnings: Vec<Event>,
     /// Whether some of them, or a certificate, could not be read.
     pub is_unchecked: bool,
@@ -227,7 +227,9 @@ impl Namespace {
         match resource {
             "pods" => {
                 let config_maps = objects::config_maps(&object["spec"]);
-                let pod = Pod { config_maps, ..Pod::read(&PodDetails::from_tree(object)) };
+                let volumes = Volumes::from_tree(object).all.into_iter();
+                let claims = volumes.filter_map(|volume| volume.claim).collect();
+                let pod = Pod { config_maps, claims, ..Pod::read(&PodDetails::from_tree(object)) };
                 self.pods.insert(pod.name.clone(), pod);
             }
             "services" => {
@@ -250,6 +252,14 @@ skep_views::views! {
         message: Text = "message",
         count: u64 = "count",
         at: Option<Timestamp> = "lastTimestamp",
+    }
+
+    struct Volumes {
+        all: Box<[Volume]> = "spec" / "volumes",
+    }
+
+    struct Volume {
+        claim: Option<Text> = "persistentVolumeClaim" / "claimName",
     }
 
     /// A ReplicaSet or ControllerRevision.
@@ -300,6 +310,8 @@ pub(crate) struct Pod {
     pub(crate) ports: Vec<(u16, String)>,
     pub(crate) containers: Vec<Container>,
     pub(crate) config_maps: BTreeSet<String>,
+    /// The names of its PersistentVolumeClaims.
+    pub(crate) claims: Vec<Text>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -310,6 +322,8 @@ pub(crate) struct Container {
     pub(crate) cpu_limit: String,
     pub(crate) restarts: u64,
     pub(crate) is_running: bool,
+    /// Whether it has done its work, and is no init container.
+    pub(crate) has_completed: bool,
     /// Why it waits, with the message.
     pub(crate) waiting: (String, String),
     /// Its last exit, unless it has only completed its work.
@@ -336,7 +350,11 @@ impl Pod {
         let specs = || spec.init_containers.iter().chain(&spec.containers);
         let container = |(state, is_init): (&ContainerStatus, bool)| {
             let restarts_always = spec.restart_policy == "Always" && !is_init;
-            Container::read(specs().find(|one| one.name == state.name), state, restarts_always)
+            let has_succeeded = state.state.terminated.as_ref().is_some_and(|ended| ended.exit_code == 0);
+            Container {
+                has_completed: has_succeeded && !is_init && !restarts_always,
+                ..Container::read(specs().find(|one| one.name == state.name), state, restarts_always)
+            }
         };
         let inits = status.init_container_statuses.iter().map(|state| (state, true));
         let states = inits.chain(status.container_statuses.iter().map(|state| (state, false)));
@@ -360,7 +378,7 @@ impl Pod {
             evicted: (status.reason == "Evicted").then(|| status.message.to_string()),
             ports: ports.map(|port| (port.container_port, port.name.to_string())).collect(),
             containers: states.map(container).collect(),
-            config_maps: BTreeSet::new(),
+            ..Pod::default()
         }
     }
 }
@@ -384,6 +402,7 @@ impl Container {
             cpu_limit: limit("cpu"),
             restarts: status.restart_count.try_into().unwrap_or_default(),
             is_running: status.state.running.is_some(),
+            has_completed: false,
             waiting: waiting.map(|why| (why.reason.to_string(), why.message.to_string())).unwrap_or_default(),
             exit: exit.filter(|exit| exit.code != 0 || exit.is_out_of_memory || restarts_always),
         }

@@ -18,8 +18,9 @@ mod traffic;
 mod words;
 
 pub use answer::{Answer, Cause, Kind, Verdict};
+pub use checks::SKIPPED_RUN;
 pub use facts::{Facts, Namespace, Node, Target, TargetKind, workload_of};
 pub use loss::{LossyPath, lossy_paths, suggests_loss};
-pub use objects::Reported;
+pub use objects::{Reported, backends};
 pub use search::{MissingFacts, diagnose, wanted, worst_time};
 pub use words::listed;

@@ -3,6 +3,7 @@
 use jiff::Timestamp;
 use serde_json::Value;
 use skep_object::selector::LabelSelector;
+use skep_views::ingress::{IngressSpec, ServiceBackend};
 use skep_views::{Condition, ConditionStatus, FromTree as _, ObjectMeta, Present, Text, TextMap};
 use std::collections::BTreeSet;
 use std::fmt;
@@ -50,6 +51,7 @@ skep_views::views! {
         active: u64 = "active",
         failed: u64 = "failed",
         completed: Option<Timestamp> = "completionTime",
+        scheduled: Option<Timestamp> = "lastScheduleTime",
         disruptions_allowed: u64 = "disruptionsAllowed",
     }
 
@@ -68,6 +70,8 @@ pub struct Reported {
     pub(crate) meta: ObjectMeta,
     pub(crate) spec: Spec,
     pub(crate) status: Status,
+    /// Those of an Ingress.
+    pub(crate) backends: Vec<ServiceBackend>,
 }
 
 impl fmt::Display for Reported {
@@ -100,7 +104,8 @@ impl Reported {
     #[must_use]
     pub fn read(kind: &'static str, object: &Value) -> Self {
         let Fields { meta, spec, status } = Fields::from_tree(object);
-        Reported { kind, meta, spec, status }
+        let ingress = (kind == "Ingress").then(|| IngressSpec::from_tree(&object["spec"]));
+        Reported { kind, meta, spec, status, backends: ingress.iter().flat_map(backends).cloned().collect() }
     }
 
     /// Forgets the other listeners of a Gateway.
@@ -141,6 +146,12 @@ impl Reported {
             && LabelSelector::from_structure(self.spec.selector.as_ref())
                 .is_some_and(|one| one.matches(&labels()))
     }
+}
+
+/// The ports of Services that an Ingress leads to.
+pub fn backends(spec: &IngressSpec) -> impl Iterator<Item = &ServiceBackend> {
+    let backends = spec.rules.iter().flat_map(|rule| &rule.paths).map(|path| &path.backend);
+    backends.chain(&spec.default_backend).filter_map(|backend| backend.service.as_ref())
 }
 
 /// The names of the ConfigMaps in the spec of a pod: those of volumes, projections and variables.

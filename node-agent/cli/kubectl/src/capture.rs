@@ -69,7 +69,7 @@ enum Protocol {
 }
 
 fn pod(text: &str) -> Result<String, &'static str> {
-    let pod = object(text).ok().filter(|(kind, _)| *kind == TargetKind::Pod);
+    let pod = object(text).ok().filter(|(kind, _)| *kind == Some(TargetKind::Pod));
     pod.map(|(_, name)| name).ok_or("write the name of a pod, and set the namespace with -n")
 }
 

@@ -37,6 +37,8 @@ pub(crate) struct StoredFigures {
     waiting: u64,
     #[prost(uint64, tag = "15")]
     waited_micros: u64,
+    #[prost(uint64, tag = "16")]
+    rejected: u64,
 }
 
 impl From<Figures> for StoredFigures {
@@ -47,6 +49,7 @@ impl From<Figures> for StoredFigures {
             errors: one.errors,
             unanswered: one.unanswered,
             last_error: one.last_error,
+            rejected: one.rejected,
             unknown: one.unknown,
             timed: one.timed,
             micros: micros(one.seconds),
@@ -69,6 +72,7 @@ impl From<StoredFigures> for Figures {
             errors: one.errors,
             unanswered: one.unanswered,
             last_error: one.last_error,
+            rejected: one.rejected,
             unknown: one.unknown,
             timed: one.timed,
             seconds: one.micros as f64 / 1e6,

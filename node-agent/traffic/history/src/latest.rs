@@ -8,7 +8,7 @@ use foldhash::fast::RandomState;
 use prost::Message as _;
 use skep_reports::{Figures, Measure, Peer, Subject, TrafficReport};
 use std::cmp::Reverse;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::hash::BuildHasher;
 
 /// Periods are removed at this age if the archive has them, and otherwise after an hour.
@@ -35,7 +35,8 @@ pub(crate) struct Latest {
     sums: HashMap<u64, (Box<[u8]>, Millis), RandomState>,
     /// The connections and bytes that it has in no edge.
     omitted: (u64, u64),
-    pub(crate) counted: Vec<Peer>,
+    /// The pods whose requests are counted, each with the time since which that is known.
+    pub(crate) counted: BTreeMap<Peer, Millis>,
     /// The oldest one first.
     pub(crate) periods: Vec<Period>,
     /// The archive has got the periods that end by this time.
@@ -48,7 +49,8 @@ impl Latest {
     pub(crate) fn record(&mut self, report: &TrafficReport, now: Millis, monotonic: Millis) {
         self.follow_clock(now - monotonic);
         let samples = self.new_samples(report, monotonic);
-        self.counted.clone_from(&report.counted);
+        let since = |pod: &Peer| (pod.clone(), self.counted.get(pod).copied().unwrap_or(now));
+        self.counted = report.counted.iter().map(since).collect();
         let omitted = (report.omitted, report.omitted_bytes);
         let before = std::mem::replace(&mut self.omitted, omitted);
         let Some(from) = self.read else { return self.read = Some(now) };

@@ -166,7 +166,9 @@ impl Past {
             figures.add(period.span, period.samples());
         }
         let mut timeline = figures.finish(end);
-        timeline.counted = if query.until.is_some() { counted(&timeline) } else { latest.counted.clone() };
+        let known = latest.counted.iter().filter(|(_, since)| query.until.is_none() || **since < end);
+        let pods = known.map(|(pod, _)| pod).chain(query.until.iter().flat_map(|_| counted(&timeline)));
+        timeline.counted = BTreeSet::from_iter(pods).into_iter().cloned().collect();
         drop(latest);
         timeline.counted.retain(|pod| team.is_none_or(|team| team.has(pod)));
         timeline.at = format!("{:.6}", Timestamp::from_millisecond(end).unwrap_or(now));
@@ -190,13 +192,12 @@ impl Past {
 }
 
 /// The pods that have figures which only a counted pod can have.
-fn counted(timeline: &Timeline) -> Vec<Peer> {
-    let pods = timeline.subjects.iter().filter_map(|subject| match subject.measure {
+fn counted(timeline: &Timeline) -> impl Iterator<Item = &Peer> {
+    timeline.subjects.iter().filter_map(|subject| match subject.measure {
         Measure::Calls | Measure::ServerTurns => Some(&subject.server),
         Measure::ClientTurns => Some(&subject.client),
         _ => None,
-    });
-    BTreeSet::from_iter(pods).into_iter().cloned().collect()
+    })
 }
 
 /// The events of a response.

@@ -310,6 +310,16 @@ fn a_team_and_a_filter_get_only_their_part() {
 }
 
 #[test]
+fn an_idle_pod_is_counted_from_the_first_report_that_says_so() {
+    let mut node = Node::new();
+    for second in (0..=240).step_by(60) {
+        let counted = Vec::from_iter((second >= 120).then(|| pod("idle", 1)));
+        node.read(second, &TrafficReport { counted, ..report([]) });
+    }
+    assert_eq!([0..60, 120..180].map(|range| node.ask(range, 60).timeline.unwrap().counted.len()), [0, 1]);
+}
+
+#[test]
 fn sums_of_a_program_that_was_silent_are_not_new_but_expired_ones_are() {
     let both = |count: u64| {
         let dns =

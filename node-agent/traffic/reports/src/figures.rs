@@ -74,6 +74,9 @@ pub struct Figures {
     /// The code of the last error, if it is known.
     #[serde(skip_serializing_if = "is_zero")]
     pub last_error: String,
+    /// Requests with a status code from 400 to 499. They are no errors.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub rejected: u64,
     /// Those whose result is not known.
     #[serde(skip_serializing_if = "is_zero")]
     pub unknown: u64,
@@ -114,7 +117,7 @@ impl Figures {
     pub const CLOSED: &str = "closed";
 
     /// The sums that are whole numbers, in a fixed order.
-    pub const fn counters(&mut self) -> [&mut u64; 10] {
+    pub const fn counters(&mut self) -> [&mut u64; 11] {
         [
             &mut self.count,
             &mut self.errors,
@@ -126,6 +129,7 @@ impl Figures {
             &mut self.received_bytes,
             &mut self.segments,
             &mut self.retransmitted,
+            &mut self.rejected,
         ]
     }
 
@@ -188,6 +192,7 @@ impl HttpReport {
             requests: count,
             errors,
             unanswered,
+            rejected,
             unknown,
             waiting,
             waited_seconds,
@@ -205,6 +210,7 @@ impl HttpReport {
                 errors,
                 unanswered,
                 last_error,
+                rejected,
                 unknown,
                 timed,
                 seconds,

@@ -254,6 +254,8 @@ pub struct HttpReport {
     /// The code of the last error, as in the metrics.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub last_error: String,
+    /// Those of the requests with a status code from 400 to 499. They are no errors.
+    pub rejected: u64,
     /// Those of the requests whose result is not known.
     pub unknown: u64,
     /// Requests that wait for their response now, without blocking commands and streams.

@@ -76,13 +76,15 @@ pub(super) fn flow_event(record: &Event, clocks: &Clocks, names: &Names) -> Opti
     };
     let edge = &record.edge;
     let (client, server) = (IpAddr::from(edge.client), IpAddr::from(edge.server));
+    // In their place, an echo has its identifier.
+    let port = |port| if protocol(edge.proto) == "ICMP" { 0 } else { u16::from_be(port) };
     Some(FlowEvent {
         at: format!("{:.6}", clocks.time_of(record.at)),
         kind: kind.to_owned(),
         client: names.peer(client),
-        client_port: u16::from_be(record.client_port),
+        client_port: port(record.client_port),
         server: names.peer(server),
-        server_port: u16::from_be(edge.port),
+        server_port: port(edge.port),
         // A connection that was refused has no backend, but the Service's address.
         service: names.service(server).map(|service| (**service).clone()),
         protocol: protocol(edge.proto),

@@ -138,6 +138,7 @@ impl TurnTable {
                 requests: count,
                 errors: unanswered,
                 unanswered,
+                rejected: 0,
                 last_error: if unanswered > 0 { Figures::CLOSED.to_owned() } else { String::new() },
                 unknown: timed + irregular,
                 waiting,

@@ -9,7 +9,7 @@ use crate::facts::Pod;
 use crate::traffic::{Party, Series, commonest, course, grouped};
 use crate::words::{counted, kubectl, listed, time};
 use skep_reports::{Measure, ServiceName};
-use skep_views::service::Port;
+use skep_views::service::{Port, ServiceSpec};
 use std::collections::{BTreeMap, BTreeSet};
 
 impl<'a> Search<'a> {
@@ -27,19 +27,25 @@ impl<'a> Search<'a> {
 
     /// The command that follows a connection step by step, if both sides still exist.
     fn trace(&self, one: &Series<'_>) -> String {
+        self.ends(one).map_or_else(
+            || self.flows(),
+            |[client, server]| kubectl(&format!("skep trace {client} {server}")),
+        )
+    }
+
+    /// The arguments of that command.
+    fn ends(&self, one: &Series<'_>) -> Option<[String; 2]> {
         let (client, server) = (&one.client, &one.server);
         let mut pods = self.pods(&client.party);
         pods.sort_by_key(|pod| (pod.name != client.pod, !pod.is_ready));
         let is_gone = !server.pod.is_empty() && self.is_gone(&server.party, &[&server.pod]);
-        let Some(pod) = pods.first().filter(|_| !self.is_over && !is_gone) else {
-            return self.flows();
-        };
+        let pod = pods.first().filter(|_| !self.is_over && !is_gone && one.port != 0)?;
         let to = match &server.party {
             Party::Workload(namespace, _) => format!("pod/{namespace}/{}", server.pod),
             Party::Service(service) => format!("service/{}/{}", service.namespace, service.name),
             other => other.name().trim_start_matches('-').to_owned(),
         };
-        kubectl(&format!("skep trace pod/{}/{} {to}:{}", pod.namespace, pod.name, one.port))
+        Some([format!("pod/{}/{}", pod.namespace, pod.name), format!("{to}:{}", one.port)])
     }
 
     /// Packets that a node has dropped, for another reason than the lack of an endpoint.
@@ -50,7 +56,12 @@ impl<'a> Search<'a> {
         let one = self.worst(link, is_drop).filter(|_| link.drops.failed >= 0.1 * link.failed())?;
         let (event, client, server) =
             (one.event.filter(|_| link.drops.failed > 0.0)?, &one.client.party, link.server);
-        let what = format!("packets from {client} to {server}, port {}", one.port);
+        // The node's DNS server has the node's address, and a port of its own.
+        let is_query = |other: &&Series<'_>| other.server.party == Party::Dns && other.port == one.port;
+        let is_dns = matches!(server, Party::Outside(_)) && self.traffic.sent(client).iter().any(is_query);
+        let service = if is_dns { "the cluster's DNS server at " } else { "" };
+        let port = if one.port == 0 { event.protocol.clone() } else { format!("port {}", one.port) };
+        let what = format!("packets from {client} to {service}{server}, {port}");
         let first = link.series.iter().filter(|one| is_drop(one) && one.began() <= self.onset + 60.0);
         let first = first.map(|one| one.began()).fold(one.began(), f64::max);
         let evidence = format!("Node {} dropped the first one at {}.", event.node, self.clock(first));
@@ -104,7 +115,16 @@ impl<'a> Search<'a> {
             port.filter(|port| is_served && !service.ports.iter().any(|own| own.number() == Some(*port)))
         {
             let own = listed(service.ports.iter().filter_map(Port::number));
-            return found(at(Kind::Port), format!("{party} has no port {port}, only {own}."), describe);
+            let client = link.map_or(&Party::Nobody, |link| link.client);
+            let (who, how) = (
+                if *client == Party::Nobody { "A client".to_owned() } else { client.to_string() },
+                if port == 53 { " as its DNS server" } else { "" },
+            );
+            return found(
+                at(Kind::Port),
+                format!("{who} uses port {port} of {party}{how}, but that has only port {own}."),
+                describe,
+            );
         }
         if let Some(target) = self.undeclared_target(name) {
             let summary =
@@ -170,22 +190,44 @@ impl<'a> Search<'a> {
             }
             let summary = format!("{} refuses connections on port {port}.", who(server, &refusing));
             let next = if pods.is_empty() { self.trace(one) } else { self.logs(server, &refusing) };
-            let answer = found(place(Kind::Refused, server, &refusing), summary, next);
+            let answer = Answer {
+                refused: self.ends(one),
+                ..found(place(Kind::Refused, server, &refusing), summary, next)
+            };
             return Some(self.by_rollout(server, &refusing, "refuse connections").unwrap_or(answer));
         }
         let others =
             if ports.is_empty() { String::new() } else { format!(" Its pods have port {}.", listed(&ports)) };
         let mut cause = place(Kind::Port, server, &refusing);
-        let Some(ServiceName { namespace, name }) = &one.service else {
-            let summary =
-                format!("{} connects to port {port} of {server}, where nothing listens.", one.client.party);
-            return Some(found(cause, summary + &others, self.trace(one)));
+        let Some(service @ ServiceName { namespace, name }) = &one.service else {
+            let summary = format!("{server} refuses the connections of {} to port {port}.", one.client.party);
+            return Some(Answer {
+                refused: self.ends(one),
+                ..found(cause, summary + &others, self.trace(one))
+            });
         };
         cause.service.clone_from(name);
+        let edit = kubectl(&format!("edit service -n {namespace} {name}"));
+        let serves =
+            |party: &Party| self.traffic.received(party).iter().filter(works).any(|one| one.port == port);
+        if let Some(meant) = self.facts.selected(service).into_iter().map(Party::of).find(serves) {
+            let selector = self.facts.service(service).map(ServiceSpec::selector_text).unwrap_or_default();
+            let summary = format!(
+                "The selector {selector} of Service {namespace}/{name} matches not only {meant}, but also {server}, where nothing listens \
+                 on port {port}."
+            );
+            return Some(found(Cause { kind: Kind::Selector, ..cause }, summary, edit));
+        }
+        if ports.is_empty() {
+            let summary = format!(
+                "{server} refuses connections on port {port}, the targetPort of Service {namespace}/{name}."
+            );
+            return Some(Answer { refused: self.ends(one), ..found(cause, summary, self.trace(one)) });
+        }
         let summary = format!(
             "Service {namespace}/{name} has the targetPort {port}, where nothing listens in {server}."
         );
-        Some(found(cause, summary + &others, kubectl(&format!("edit service -n {namespace} {name}"))))
+        Some(found(cause, summary + &others, edit))
     }
 
     /// The pods of a link that have ended, and the number of attempts that have failed at them.

@@ -33,6 +33,8 @@ pub(super) struct Link<'a> {
     pub(super) connects: Harm,
     pub(super) drops: Harm,
     pub(super) paths: Paths,
+    /// The length of the window.
+    seconds: f64,
 }
 
 impl<'a> Link<'a> {
@@ -58,6 +60,7 @@ impl<'a> Link<'a> {
             connects,
             drops: Harm::of([&course(of(&|one| one.is_event("dropped")))], &search.scope),
             paths: search.paths(&series),
+            seconds: search.scope.seconds(),
             calls,
             series,
         }
@@ -227,7 +230,12 @@ impl<'a> Link<'a> {
                 )
             }
         };
-        format!("{client} > {server}: {what}.")
+        let period = if symptom == Symptom::Failing {
+            format!(" in {}", words::time(self.seconds))
+        } else {
+            String::new()
+        };
+        format!("{client} > {server}: {what}{period}.")
     }
 }
 

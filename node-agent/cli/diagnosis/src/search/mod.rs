@@ -180,6 +180,15 @@ impl<'a> Search<'a> {
                 known.extend((now.cause == answer.cause || !episode.is_over).then_some(episode));
                 now
             }
+            // What goes on comes before what is over.
+            (Some((_, episode, _)), None)
+                if episode.is_over
+                    && !is_about_past
+                    && let now @ Answer { verdict: Verdict::Cause, .. } =
+                        self.without_episode(&all, None) =>
+            {
+                now
+            }
             (Some((_, episode, answer)), now) => {
                 known.push(episode);
                 let now =
@@ -363,13 +372,16 @@ impl<'a> Search<'a> {
         } else {
             format!("Since about {began}")
         };
-        let which =
-            format!("{} {}", if requests.are_sent { "calls of" } else { "requests to" }, self.front.target);
+        let which = format!(
+            "{} {}",
+            if requests.are_sent { "calls, lookups and connections of" } else { "requests to" },
+            self.front.target
+        );
         let all = requests.signal.sum(&episode.slices);
         match episode.symptom {
             Symptom::Failing => {
                 let most = if all.errors.round() < all.count.round() { 99.0 } else { 100.0 };
-                let percent = (100.0 * share(all.errors, all.count)).min(most);
+                let percent = (100.0 * share(all.errors.round(), all.count.round())).min(most);
                 format!("{when}, {:.0} of {:.0} {which} failed ({percent:.0} %).", all.errors, all.count)
             }
             Symptom::Waiting => {

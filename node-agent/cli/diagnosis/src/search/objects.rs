@@ -1,14 +1,14 @@
 //! Adds to the answer of a search what the target's objects report, and what has changed just before.
 
 use super::Search;
-use crate::answer::{Answer, Cause, Kind, Verdict};
+use crate::answer::{Answer, Cause, Kind, Verdict, unknown};
 use crate::checks;
 use crate::course::age;
 use crate::episodes::Episode;
 use crate::facts::{Pod, TargetKind};
 use crate::objects::Reported;
 use crate::traffic::Party;
-use crate::words::kubectl;
+use crate::words::{kubectl, time};
 use std::cmp::Reverse;
 use std::ops::RangeInclusive;
 
@@ -46,14 +46,18 @@ impl<'a> Search<'a> {
         let pods = Vec::from_iter(self.front.parties.iter().flat_map(|party| self.pods(party)));
         let objects = self.objects();
         let Some(finding) = checks::finding(self.facts, &objects, &pods) else {
+            if let Some(running) = self.running(&objects).filter(|_| answer.verdict == Verdict::Healthy) {
+                return running.with(answer.evidence);
+            }
             let is_idle = answer.verdict == Verdict::Unknown && !pods.iter().any(|pod| pod.is_live());
             return self.completion(&objects).filter(|_| is_idle).unwrap_or(answer);
         };
         let is_asked_about = |episode: &Episode| episode.slices.start < self.scope.window.end;
         let suffers = || self.requests().iter().flat_map(|of| &of.episodes).any(is_asked_about);
         // The gateway answers for a route that it has refused.
-        let is_route =
-            |cause: &Cause| ["HTTPRoute/", "Gateway/"].iter().any(|kind| cause.object.starts_with(kind));
+        let is_route = |cause: &Cause| {
+            ["Ingress/", "HTTPRoute/", "Gateway/"].iter().any(|kind| cause.object.starts_with(kind))
+        };
         let is_answer = match answer.verdict {
             Verdict::Healthy => true,
             Verdict::Cause => false,
@@ -63,6 +67,15 @@ impl<'a> Search<'a> {
             return answer.with([format!("Also: {}", finding.summary)]);
         }
         self.with_last_exit(finding, &pods).with(answer.evidence)
+    }
+
+    /// The answer for a Job that has run for long. Nothing tells whether it works or hangs.
+    fn running(&self, objects: &[&Reported]) -> Option<Answer> {
+        let job = objects.iter().find(|job| job.kind == "Job" && job.status.active > 0)?;
+        let (meta, age) = (&job.meta, self.facts.age(job.meta.creation_timestamp));
+        let summary = format!("No fault was found, but {job} has not completed after {}.", time(age));
+        (age >= checks::START)
+            .then(|| unknown(summary, kubectl(&format!("logs -n {} job/{}", meta.namespace, meta.name))))
     }
 
     /// The answer for a Job that has completed.

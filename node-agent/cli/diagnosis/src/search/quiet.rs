@@ -3,9 +3,9 @@
 use super::{Requests, Search, unknown};
 use crate::answer::{Answer, Verdict};
 use crate::course::{Course, SLICE, SLICES, Scope, age};
-use crate::episodes::Symptom;
+use crate::episodes::{Episode, Symptom};
 use crate::facts::{Node, Pod, TargetKind};
-use crate::traffic::{Party, Series, calls, course, without_probes};
+use crate::traffic::{Party, Series, calls, course, grouped, without_probes};
 use crate::words::{counted, kubectl, listed, time};
 use skep_reports::{Measure, Timeline};
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,13 +39,18 @@ impl Search<'_> {
         }
         let (target, window) = (self.front.target, &self.scope.window);
         let (sums, last) = (served.signal.sum(window), served.signal.sum(&(0..1)));
+        // Failures that are spread over a long interval make no episode.
+        if notes.is_empty() && sums.errors >= 3.0 && sums.errors >= 0.1 * sums.count {
+            let whole = Episode { symptom: Symptom::Failing, slices: window.clone(), is_over: false };
+            return self.explain(served, &whole, true);
+        }
         hangs |= last.waited >= 2.0 && last.waiting > last.count;
         let pods = Vec::from_iter(
             self.front.parties.iter().flat_map(|party| self.pods(party)).filter(|pod| pod.is_live()),
         );
         let ready = pods.iter().filter(|pod| pod.is_ready).count();
         let mut evidence = Vec::new();
-        if sums.timed > 0.0 {
+        if sums.timed >= 0.5 {
             let (requests, latency) = (counted(sums.count, "request"), time(sums.latency()));
             let results = match (sums.unknown >= 0.5, sums.errors >= 0.5) {
                 (false, _) => format!("{:.0} failed", sums.errors),
@@ -90,6 +95,8 @@ impl Search<'_> {
                 format!("Requests to {target} wait and get no answer. It hangs, unless they are long polls.");
             let names = Vec::from_iter(pods.iter().map(|pod| pod.name.as_str()));
             unknown(summary, pods.first().map_or(list, |pod| self.logs(&Party::of(pod), &names)))
+        } else if let Some(answer) = self.rejected() {
+            answer
         } else if !pods.iter().any(is_seen) && (sums.timed == 0.0 || !(is_routed || pods.is_empty())) {
             unknown(format!("{nothing}, but its requests are not counted."), annotate(namespace))
         } else if let Some(answer) = self.deserted(&received) {
@@ -122,6 +129,29 @@ impl Search<'_> {
         };
         let node = self.only.map(|pod| format!("It is on node {}; --scheduling shows why.", pod.node));
         answer.with(evidence).with(node)
+    }
+
+    /// The answer if a server has rejected nearly all requests of a client in the last minute, and the target is one of the two.
+    fn rejected(&self) -> Option<Answer> {
+        let both = |party: &Party| [self.traffic.received(party), self.traffic.sent(party)].concat();
+        let calls = self.front.series(both).into_iter();
+        let calls = calls.filter(|one| one.measure == Measure::Calls && !one.client.pod.is_empty());
+        let links = grouped(calls, |one| (&one.client.party, &one.server.party));
+        links.into_iter().find_map(|((client, server), series)| {
+            let pod = series.last()?.client.pod.clone();
+            let all = course(series);
+            let (last, hour) = (all.sum(&(0..12)), all.sum(&(0..SLICES)));
+            (last.rejected >= 5.0 && last.rejected >= 0.9 * last.count).then(|| {
+                let summary = format!(
+                    "{server} rejects the requests of {client} with a status from 400 to 499, as for wrong credentials, a wrong path or a \
+                     rate limit."
+                );
+                let evidence = [("minute", last), ("hour", hour)].map(|(time, sums)| {
+                    format!("In the last {time}, it rejected {:.0} of {:.0}.", sums.rejected, sums.count)
+                });
+                unknown(summary, self.logs(client, &[&pod])).with(evidence)
+            })
+        })
     }
 
     /// The answer for a target that used to get requests, and no longer does.

@@ -112,6 +112,23 @@ impl<'a> Search<'a> {
         all.iter().filter(|one| is(one)).max_by_key(|one| one.last_seen())
     }
 
+    /// Describes the latest warning about a claim of a pod.
+    fn warning_of_claim(&self, pod: &Pod) -> Option<String> {
+        let is_about_claim = |Event { involved_object: about, .. }: &&Event| {
+            about.kind == "PersistentVolumeClaim"
+                && about.namespace == *pod.namespace
+                && pod.claims.contains(&about.name)
+        };
+        let event =
+            self.facts.warnings.iter().filter(is_about_claim).max_by_key(|event| event.last_seen())?;
+        let (claim, at) = (&event.involved_object.name, self.clock(self.facts.age(event.last_seen())));
+        Some(format!(
+            "Its claim {claim} had the warning {} at {at}: {}.",
+            event.reason,
+            event.message.trim_end_matches('.')
+        ))
+    }
+
     fn fault(&self, pod: &'a Pod) -> Option<Fault<'a>> {
         let fault = |kind, text, is_lasting| {
             Some(Fault { kind, pod, text, container: None, is_lasting, is_late: false })
@@ -151,10 +168,11 @@ impl<'a> Search<'a> {
             let kills = warning(&|one| {
                 let is_near =
                     (self.facts.age(one.last_seen()) - self.facts.age(exit.at)).abs() <= 2.0 * TOLERANCE;
+                // A container that crashes refuses probes, too, but it does not end by SIGTERM or SIGKILL.
                 one.reason == "Unhealthy"
-                    && one.message.starts_with("Liveness")
+                    && !one.message.starts_with("Readiness")
                     && is_near
-                    && !one.message.contains("refused")
+                    && (ProbeError::of(one) != ProbeError::Refused || [137, 143].contains(&exit.code))
             });
             let (kind, text) = match (exit.is_out_of_memory, kills, container.memory_limit.as_str()) {
                 (true, _, "") => (
@@ -203,6 +221,15 @@ impl<'a> Search<'a> {
             let blocked = warning(&|one| reasons.contains(&one.reason.as_str()))?;
             return fault(Kind::Config, format!("cannot start: {}", blocked.message), waited >= 10.0);
         }
+        if let Some(done) = pod.containers.iter().find(|one| one.has_completed) {
+            let others = listed(pod.containers.iter().filter(|one| one.is_running).map(|one| &one.name));
+            let text = format!(
+                "does not end: container {} has completed, but {others} still runs. A sidecar must be an init container with \
+                 restartPolicy Always",
+                done.name
+            );
+            return fault(Kind::Config, text, waited >= START);
+        }
         let probe = warning(&|one| one.reason == "Unhealthy");
         let text = probe.map_or("runs, but is not ready".to_owned(), |probe| probe_failure(probe, "fails"));
         fault(Kind::Probe, text, waited >= START || self.has_served(pod))
@@ -240,6 +267,9 @@ impl<'a> Search<'a> {
             vec![format!("Ready: {ready} of {} of {}.", counted(live.len() as f64, "pod"), party.name())];
         if names.len() > 1 {
             evidence.push(format!("{} pods have this fault.", names.len()));
+        }
+        if let Some(warning) = self.warning_of_claim(pod).filter(|_| *kind == Kind::Pending) {
+            evidence.insert(0, warning);
         }
         let exit = container.and_then(|container| container.exit.as_ref()?.at);
         if matches!(kind, Kind::Crash | Kind::Probe)

@@ -4,6 +4,7 @@ use super::shop::{Fault, NODES, Shop, time};
 use super::{ask, target};
 use crate::{Answer, Facts, Kind, Reported, TargetKind, Verdict, diagnose};
 use serde_json::{Value, json};
+use skep_reports::ServiceName;
 use skep_testing::Random;
 use skep_views::{Event, FromTree as _, NodeDetails};
 
@@ -252,5 +253,109 @@ fn a_refusal_by_the_api_server_is_a_cause_if_it_is_repeated_and_goes_on() {
         facts.namespaces.get_mut("shop").unwrap().add("events", &event);
         expect(&ask(&facts), verdict, (verdict == Verdict::Cause).then_some(Kind::Forbidden), words);
         expect(&diagnose(&facts, &target(TargetKind::Workload, "api"), None), Verdict::Healthy, None, "");
+    }
+}
+
+#[test]
+fn an_ingress_must_name_a_port_of_its_service() {
+    let own =
+        healthy().service(&ServiceName { namespace: "shop".into(), name: "front".into() }).unwrap().ports[0]
+            .number();
+    for (port, kind) in [
+        (json!({"number": own}), None),
+        (json!({"number": 1}), Some(Kind::Port)),
+        (json!({"name": "x"}), Some(Kind::Port)),
+    ] {
+        let mut facts = healthy();
+        let spec = json!({"defaultBackend": {"service": {"name": "front", "port": port}}});
+        add(
+            &mut facts,
+            "Ingress",
+            "site",
+            json!({"spec": spec, "status": {"loadBalancer": {"ingress": [{}]}}}),
+        );
+        expect(&ask(&facts), if kind.is_some() { Verdict::Cause } else { Verdict::Healthy }, kind, "");
+    }
+}
+
+#[test]
+fn a_job_that_does_not_end_is_not_healthy() {
+    let ask = |facts: &Facts| diagnose(facts, &target(TargetKind::Workload, "api"), None);
+    let mut facts = healthy();
+    add(
+        &mut facts,
+        "Job",
+        "api",
+        json!({"metadata": {"creationTimestamp": time(-300.0)}, "status": {"active": 1}}),
+    );
+    expect(&ask(&facts), Verdict::Unknown, None, "has not completed after");
+    for (scheduled, verdict, kind) in
+        [(-300.0, Verdict::Cause, Some(Kind::Waiting)), (60.0, Verdict::Healthy, None)]
+    {
+        let mut facts = healthy();
+        add(&mut facts, "CronJob", "api", json!({"status": {"lastScheduleTime": time(scheduled)}}));
+        warn(&mut facts, "CronJob", "api", 0.0);
+        facts.warnings[0].reason = crate::SKIPPED_RUN.into();
+        expect(&ask(&facts), verdict, kind, "");
+    }
+}
+
+#[test]
+fn the_state_of_a_pod_is_explained_by_its_other_containers_its_probes_and_its_claims() {
+    let ended = |code| json!({"terminated": {"exitCode": code, "finishedAt": time(80.0)}});
+    let killed =
+        |code| json!([{"name": "a", "state": {"waiting": {}}, "lastState": ended(code), "restartCount": 5}]);
+    let beside = json!([{"name": "a", "state": ended(0)}, {"name": "b", "state": {"running": {}}}]);
+    for (containers, kind, words) in [
+        (killed(137), Kind::Probe, "liveness probe with a refused connection"),
+        (killed(1), Kind::Crash, "exited with code 1"),
+        (beside, Kind::Config, "container a has completed, but b still runs"),
+        (json!([]), Kind::Pending, "Its claim data had the warning FailedCreate"),
+    ] {
+        let mut facts = healthy();
+        let reason = if kind == Kind::Pending { "Unschedulable" } else { "" };
+        let pod = json!({
+            "metadata": {"namespace": "shop", "name": "one", "uid": "one", "creationTimestamp": time(-300.0)},
+            "spec": {"restartPolicy": "OnFailure", "volumes": [{"persistentVolumeClaim": {"claimName": "data"}}]},
+            "status": {"containerStatuses": containers, "conditions": [{"type": "PodScheduled", "reason": reason}]},
+        });
+        let message = "Liveness probe failed: connection refused";
+        let probe = json!({"involvedObject": {"uid": "one"}, "reason": "Unhealthy", "message": message, "lastTimestamp": time(79.0)});
+        let shop = facts.namespaces.get_mut("shop").unwrap();
+        [("pods", &pod), ("events", &probe)]
+            .into_iter()
+            .for_each(|(resource, object)| shop.add(resource, object));
+        warn(&mut facts, "PersistentVolumeClaim", "data", 0.0);
+        facts.warnings[0].involved_object.namespace = "shop".into();
+        expect(
+            &diagnose(&facts, &target(TargetKind::Workload, "one"), None),
+            Verdict::Cause,
+            Some(kind),
+            words,
+        );
+    }
+}
+
+#[test]
+fn a_client_whose_requests_are_all_rejected_is_not_healthy() {
+    for (percent, verdict, words) in
+        [(100, Verdict::Unknown, "shop/api rejects the requests of shop/front"), (40, Verdict::Healthy, "")]
+    {
+        let mut facts = healthy();
+        for timeline in facts
+            .nodes
+            .values_mut()
+            .filter_map(|node| node.history.as_mut()?.as_mut().ok()?.timeline.as_mut())
+        {
+            for (subject, figures) in timeline.intervals.iter_mut().flat_map(|interval| &mut interval.figures)
+            {
+                if timeline.subjects[*subject].server.workload == "api" {
+                    figures.rejected = figures.count * percent / 100;
+                }
+            }
+        }
+        for name in ["front", "api"] {
+            expect(&diagnose(&facts, &target(TargetKind::Workload, name), None), verdict, None, words);
+        }
     }
 }

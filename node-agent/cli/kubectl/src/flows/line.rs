@@ -102,7 +102,9 @@ fn sides(event: &FlowEvent, omission: Omission) -> String {
 /// Whether the port is that of the Service, since no backend was chosen, or none is known.
 fn has_port_of_service(event: &FlowEvent) -> bool {
     let server = &event.server;
-    !server.service.is_empty() || event.kind == "dropped" && server.pod.is_empty() && server.node.is_empty()
+    !server.service.is_empty()
+        || *server == Peer::default()
+        || event.kind == "dropped" && server.pod.is_empty() && server.node.is_empty()
 }
 
 /// The command that explains why a connection has failed. `None` for other events, and for clients outside the cluster.

@@ -101,6 +101,15 @@ pub(crate) async fn run(api: &HttpClient, namespace: &str, options: &Options) ->
     }
 }
 
+/// What is wrong with the listeners of a TCP connection's server, and the remedy. Both ends are given as for the command.
+pub(crate) async fn listener_fault(api: &HttpClient, [client, server]: &[String; 2]) -> Option<String> {
+    let tracer =
+        Tracer { api, objects: Objects(api), namespace: String::new(), protocol: Protocol::Tcp.name() };
+    let (client, mut answer) = (tracer.client(&client.parse().ok()?).await.ok()?, Answer::default());
+    tracer.add_connection(&client, &server.parse().ok()?, &mut answer).await.ok()?;
+    answer.step("server", TraceOutcome::Fail).map(|step| format!("{}: {}", step.finding, step.remedy))
+}
+
 /// The client of the connection.
 struct Client {
     node: String,

@@ -7,7 +7,7 @@ mod placement;
 use crate::agents::Viewer;
 use crate::exit::{self, ExitCodes};
 use crate::period::{self, HOUR, MINUTE, Period, PeriodFlags};
-use crate::{Output, output};
+use crate::{Output, output, trace};
 use anyhow::{Result, bail};
 use jiff::Timestamp;
 use serde_json::Value;
@@ -18,12 +18,13 @@ pub(crate) use skep_diagnosis::{Target, TargetKind};
 use skep_object::names::dns1123_subdomain;
 use std::time::Duration;
 
-/// The kinds with kubectl's short names for them. Plurals are accepted, too.
-const KINDS: [(TargetKind, &[&str]); 7] = [
-    (TargetKind::Pod, &["pod", "po"]),
-    (TargetKind::Service, &["service", "svc"]),
+/// The kinds with kubectl's short names for them. Plurals are accepted, too. `None` is an autoscaler, which stands for its workload.
+const KINDS: [(Option<TargetKind>, &[&str]); 8] = [
+    (None, &["horizontalpodautoscaler", "hpa"]),
+    (Some(TargetKind::Pod), &["pod", "po"]),
+    (Some(TargetKind::Service), &["service", "svc"]),
     (
-        TargetKind::Workload,
+        Some(TargetKind::Workload),
         &[
             "workload",
             "deployment",
@@ -37,19 +38,19 @@ const KINDS: [(TargetKind, &[&str]); 7] = [
             "cj",
         ],
     ),
-    (TargetKind::Ingress, &["ingress", "ingresses", "ing"]),
-    (TargetKind::HttpRoute, &["httproute"]),
-    (TargetKind::Gateway, &["gateway", "gtw"]),
-    (TargetKind::Node, &["node", "no"]),
+    (Some(TargetKind::Ingress), &["ingress", "ingresses", "ing"]),
+    (Some(TargetKind::HttpRoute), &["httproute"]),
+    (Some(TargetKind::Gateway), &["gateway", "gtw"]),
+    (Some(TargetKind::Node), &["node", "no"]),
 ];
 
 /// Arguments of the command.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
-    /// What to explain: service/NAME, deployment/NAME, statefulset/NAME, daemonset/NAME, job/NAME, cronjob/NAME, workload/NAME,
+    /// What to explain: service/NAME, deployment/NAME, statefulset/NAME, daemonset/NAME, job/NAME, cronjob/NAME, workload/NAME, hpa/NAME,
     /// ingress/NAME, httproute/NAME, gateway/NAME, node/NAME or pod/NAME. A name alone is that of a pod.
     #[arg(value_name = "KIND/NAME", value_parser = object)]
-    object: (TargetKind, String),
+    object: (Option<TargetKind>, String),
     #[command(flatten)]
     period: PeriodFlags,
     /// For a pod that has a node: show the scheduler's filters and scores instead.
@@ -63,7 +64,7 @@ pub(crate) struct Options {
 }
 
 /// Parses `KIND/NAME`. As in kubectl's output, the kind may have its group.
-pub(crate) fn object(text: &str) -> Result<(TargetKind, String), &'static str> {
+pub(crate) fn object(text: &str) -> Result<(Option<TargetKind>, String), &'static str> {
     let (kind, name) = text.split_once('/').unwrap_or(("pod", text));
     let kind = kind.split('.').next().unwrap_or_default().to_lowercase();
     let is_meant = |name: &&str| kind == *name || kind.strip_suffix('s') == Some(name);
@@ -116,12 +117,25 @@ async fn examine(viewer: &Viewer, target: &Target, period: Option<Period>) -> Re
     let since = period.map(|period| Duration::from_secs(period.seconds.into()));
     let answer = diagnose(&facts, target, since);
     let has_changes = objects::read_changes(&viewer.client, &answer, &mut facts).await;
-    Ok(if has_changes { diagnose(&facts, target, since) } else { answer })
+    let mut answer = if has_changes { diagnose(&facts, target, since) } else { answer };
+    if let Some(ends) = &answer.refused
+        && let Ok(Some(fault)) =
+            tokio::time::timeout(facts::TIMEOUT, trace::listener_fault(&viewer.client, ends)).await
+    {
+        answer.evidence.insert(
+            0,
+            std::mem::replace(&mut answer.summary, format!("Connections are refused, because {fault}.")),
+        );
+    }
+    Ok(answer)
 }
 
 /// Prints the answer.
 pub(crate) async fn run(client: &HttpClient, namespace: &str, options: &Options) -> Result<()> {
-    let (kind, name) = options.object.clone();
+    let (kind, name) = match &options.object {
+        (Some(kind), name) => (*kind, name.clone()),
+        (None, name) => (TargetKind::Workload, objects::scaled_by(client, namespace, name).await?),
+    };
     let target = Target { kind, namespace: namespace.to_owned(), name };
     let mut json = match kind {
         TargetKind::Pod => placement::read(client, namespace, &target.name).await?,
@@ -170,7 +184,7 @@ mod tests {
             (&["pod/", "secret/a", "service/shop/a", "service/a?b"], None),
         ] {
             for text in texts {
-                assert_eq!(object(text).ok(), expected.map(|kind| (kind, "a".to_owned())), "{text}");
+                assert_eq!(object(text).ok(), expected.map(|kind| (Some(kind), "a".to_owned())), "{text}");
             }
         }
     }

@@ -2,10 +2,10 @@
 
 use super::facts::{NAMESPACE_ROLE, TIMEOUT, list, missing};
 use crate::{agents, trace};
-use anyhow::{Result, bail};
+use anyhow::{Context as _, Result, bail};
 use futures::future::join_all;
 use skep_client::{ClientExt as _, Collection, HttpClient};
-use skep_diagnosis::{Answer, Facts, Reported, Target, TargetKind};
+use skep_diagnosis::{Answer, Facts, Reported, SKIPPED_RUN, Target, TargetKind, backends};
 use skep_object::{Object, Status};
 use skep_reports::{NodeReport, ServiceName};
 use skep_routes::hosts_intersect;
@@ -35,6 +35,10 @@ pub(super) const OF_WORKLOADS: [(&str, Collection); 8] = [
 const BUDGETS: (&str, Collection) = ("PodDisruptionBudget", collections::POD_DISRUPTION_BUDGETS);
 
 skep_views::views! {
+    struct Autoscaler: View {
+        scaled: Text = "spec" / "scaleTargetRef" / "name",
+    }
+
     struct HttpRoute: View {
         spec: RouteSpec = "spec",
     }
@@ -173,15 +177,25 @@ pub(super) async fn read(client: &HttpClient, target: &Target, facts: &mut Facts
         let add = |object: &Object| facts.objects.push(Reported::read(kind, &object.value()));
         failure = failure.or(list(client, &collection.within(namespace), "", add).await.err());
     }
-    let add = |event: &Object| facts.warnings.push(Event::from_tree(&event.value()));
     let events = Collection::core("events").within(namespace);
-    if let Some(status) =
-        failure.or(list(client, &events, "type=Warning,involvedObject.kind!=Pod", add).await.err())
-    {
+    let skipped = (target.kind == TargetKind::Workload).then(|| format!("reason={SKIPPED_RUN}"));
+    for fields in skipped.as_deref().into_iter().chain(["type=Warning,involvedObject.kind!=Pod"]) {
+        let add = |event: &Object| facts.warnings.push(Event::from_tree(&event.value()));
+        failure = failure.or(list(client, &events, fields, add).await.err());
+    }
+    if let Some(status) = failure {
         unchecked(facts, &format!("The conditions and warnings in namespace {namespace}"), &status);
     }
     check_certificates(client, hosts, facts).await;
     Ok(())
+}
+
+/// The name of the workload that an autoscaler scales.
+pub(super) async fn scaled_by(client: &HttpClient, namespace: &str, name: &str) -> Result<String> {
+    let found = client.find(&collections::HORIZONTAL_POD_AUTOSCALERS.item(namespace, name)).await?;
+    let found = found
+        .with_context(|| format!("namespace {namespace} has no hpa/{name}; set another namespace with -n"))?;
+    Ok(Autoscaler::decode(&found).scaled.to_string())
 }
 
 /// Adds the Gateways of a route, without the listeners that it does not use. Returns its hosts with TLS.
@@ -313,9 +327,9 @@ async fn check_certificates(client: &HttpClient, hosts: Vec<(String, IpAddr)>, f
 }
 
 fn ingress_services(spec: &IngressSpec, namespace: &str) -> BTreeSet<ServiceName> {
-    let backends = spec.rules.iter().flat_map(|rule| &rule.paths).map(|path| &path.backend);
-    let services = backends.chain(&spec.default_backend).filter_map(|backend| backend.service.as_ref());
-    services.map(|one| ServiceName { namespace: namespace.to_owned(), name: one.name.to_string() }).collect()
+    backends(spec)
+        .map(|one| ServiceName { namespace: namespace.to_owned(), name: one.name.to_string() })
+        .collect()
 }
 
 fn route_services(route: &RouteSpec, own: &str) -> BTreeSet<ServiceName> {

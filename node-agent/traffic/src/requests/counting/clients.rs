@@ -68,6 +68,7 @@ struct Sums {
     errors: u64,
     unanswered: u64,
     last_error: Option<Code>,
+    rejected: u64,
     unknown: u64,
     waiting: u64,
     waited: Duration,
@@ -81,6 +82,7 @@ impl Sums {
     fn add(&mut self, call: &Call, count: u64) {
         self.requests += count;
         match call.outcome {
+            Outcome::Ok if matches!(call.code, Code::Number(400..500)) => self.rejected += count,
             Outcome::Ok => {}
             Outcome::Error => (self.errors, self.last_error) = (self.errors + count, Some(call.code)),
             Outcome::Unknown => self.unknown += count,
@@ -102,6 +104,7 @@ impl Sums {
             errors: self.errors,
             unanswered: self.unanswered,
             last_error: self.last_error.map(|code| code.to_string()).unwrap_or_default(),
+            rejected: self.rejected,
             unknown: self.unknown,
             waiting: self.waiting,
             waited_seconds: self.waited.as_secs_f64(),

@@ -151,7 +151,7 @@ fn failed_connections_and_a_lossy_network_are_told() {
     for expected in [
         "  ! clients wait 252ms; 20.0% of segments retransmitted\n",
         "\nService shop/gone ",
-        "  ! 100% of connections to it fail (2.0/s)\n",
+        "  ! connections without an endpoint (2.0/s)\n",
         "  ! 50.0% of its own connections fail (2.0/s)\n",
     ] {
         assert!(text.contains(expected), "{expected} in {text}");

@@ -71,8 +71,16 @@ impl Table {
         let warnings = self.problems.iter().take(3).chain(&more).chain(&self.gaps).map(|text| warning(text));
         let has = |text: &str| lines.iter().any(|cells| cells[1] == text);
         let is_empty = self.workloads.is_empty() && self.servers.is_empty();
+        let is_filtered = options.filter.filter() != skep_reports::TrafficFilter::default();
         let hints = [
-            (is_empty && self.problems.is_empty(), "No workload of these namespaces has traffic."),
+            (
+                is_empty && self.problems.is_empty() && !is_filtered,
+                "No workload of these namespaces has traffic.",
+            ),
+            (
+                is_empty && self.problems.is_empty() && is_filtered,
+                "No connection or request matches; for DNS queries, use `flows`.",
+            ),
             (is_empty && !self.problems.is_empty(), "No traffic is known."),
             (has(TURNS), "A turn lasts from the client's data to the server's; its latency is the median."),
             (
@@ -90,7 +98,6 @@ impl Table {
             let what = if self.counts { "Counts" } else { "Averages" };
             fill("", &format!("{what} {}.", crate::period::text(from, until)))
         });
-        let is_filtered = options.filter.filter() != skep_reports::TrafficFilter::default();
         let filtered = is_filtered.then(|| "The figures are those of the selected traffic alone.".to_owned());
         period.into_iter().chain(filtered).chain(warnings).chain(hints).map(|note| note + "\n").collect()
     }
@@ -181,7 +188,13 @@ fn remarks(row: &Row, options: &Options) -> Option<String> {
             .then(|| format!("{} unanswered", share_text(unanswered / (work.requests + work.turns)))),
         (work.errors > work.unanswered && !work.last_error.is_empty())
             .then(|| format!("last error {}", work.last_error)),
-        failed(row.incoming, "connections to it"),
+        // The connections that reach an endpoint are in the row of its workload.
+        match row.name.service.is_empty() {
+            true => failed(row.incoming, "connections to it"),
+            false => Some(row.incoming.failed).filter(|failed| *failed > 0.0).map(|failed| {
+                format!("connections without an endpoint ({})", rate_text(failed, options.counts))
+            }),
+        },
         failed(row.outgoing, "its own connections"),
         work.client_seconds.map(|seconds| format!("clients wait {}", time_text(seconds))),
         row.incoming
