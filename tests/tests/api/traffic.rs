@@ -82,6 +82,11 @@ fn page_with(browser: &mut Browser, url: &str, texts: &[&str]) -> Result<String>
     Ok(page)
 }
 
+/// For people to look at.
+fn save(browser: &mut Browser, name: &str) -> Result<()> {
+    browser.save_screenshots(&Layout::find().root.join("target/screenshots"), name)
+}
+
 #[test]
 fn page_passes_its_own_tests_and_has_a_readable_geometry() -> Result<()> {
     let page = Layout::find().root.join("node-agent/cli/kubectl/src/map/page/index.html");
@@ -161,6 +166,7 @@ fn map_shows_workloads_with_their_figures_and_names_as_text() -> Result<()> {
     )?;
     assert!(!well.contains("20 % 5xx") && well.contains("That hour"), "{well}");
     page_with(browser, &minute(40), &["00:40:00 to 00:41:00 UTC", "20 % 5xx"])?;
+    save(browser, "past-minute")?;
     browser.check_geometry()?;
 
     cluster.exclude("<b>lost</b>");
@@ -168,14 +174,15 @@ fn map_shows_workloads_with_their_figures_and_names_as_text() -> Result<()> {
 
     cluster.set_nodes(&["node-1", "node-2", "node-3"], &["node-2"]);
     page_with(browser, &url, &["1 node does not answer", "node-2 is switched off"])?;
+    save(browser, "silent-node")?;
     cluster.stop();
     page_with(browser, &url, &["The connection to the cluster is broken"])?;
-    Ok(())
+    save(browser, "lost-server")
 }
 
 #[test]
 fn map_shows_five_hundred_workloads() -> Result<()> {
-    let cluster = cluster_for_browser(500, "web")?;
+    let cluster = cluster_for_browser(500, &"a-long-name-".repeat(6)[..63])?;
     let (_running, url) = Running::map(&cluster)?;
     let browser = &mut Browser::start()?;
     let folded = page_with(browser, &url, &["data-id=\"namespace/team-24\"", "20 workloads", "3 nodes"])?;
@@ -184,6 +191,10 @@ fn map_shows_five_hundred_workloads() -> Result<()> {
     let page = browser.elements()?;
     assert_eq!(page.matches("data-id=\"workload/").count(), 500);
     assert_eq!(page.matches("class=\"title\"").count(), 25, "a title for each namespace");
+    save(browser, "500-workloads")?;
+    browser.check_geometry()?;
+    page_with(browser, &format!("{url}#namespaces=shop"), &["a-long-name-a-long"])?;
+    save(browser, "long-name")?;
     browser.check_geometry()
 }
 

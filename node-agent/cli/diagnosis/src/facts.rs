@@ -8,8 +8,8 @@ use skep_reports::{FlowHistory, ServiceName, Workload};
 use skep_views::pod_details::{self, ContainerStatus};
 use skep_views::service::ServiceSpec;
 use skep_views::{
-    Condition, ConditionDetails, Event, FromTree as _, NodeDetails, ObjectMeta, PodDetails, ServiceDetails,
-    Text, TextMap,
+    Condition, ConditionDetails, ConditionStatus, Event, FromTree as _, NodeDetails, ObjectMeta, PodDetails,
+    ServiceDetails, Text, TextMap,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -324,6 +324,8 @@ pub(crate) struct Container {
     pub(crate) is_running: bool,
     /// Whether it has done its work, and is no init container.
     pub(crate) has_completed: bool,
+    /// Whether it is an init container that runs, so that others wait for it.
+    pub(crate) is_awaited: bool,
     /// Why it waits, with the message.
     pub(crate) waiting: (String, String),
     /// Its last exit, unless it has only completed its work.
@@ -334,6 +336,8 @@ pub(crate) struct Container {
 pub(crate) struct Exit {
     pub(crate) is_out_of_memory: bool,
     pub(crate) code: i64,
+    /// The runtime's message, if it could not start the program.
+    pub(crate) start_error: Option<String>,
     pub(crate) at: Option<Timestamp>,
 }
 
@@ -348,10 +352,13 @@ impl Pod {
         let workload = workload_of(meta);
         let unschedulable = pod.condition("PodScheduled").filter(|one| one.reason == "Unschedulable");
         let specs = || spec.init_containers.iter().chain(&spec.containers);
+        let is_initializing =
+            pod.condition("Initialized").is_some_and(|one| one.status == ConditionStatus::False);
         let container = |(state, is_init): (&ContainerStatus, bool)| {
             let restarts_always = spec.restart_policy == "Always" && !is_init;
             let has_succeeded = state.state.terminated.as_ref().is_some_and(|ended| ended.exit_code == 0);
             Container {
+                is_awaited: is_init && is_initializing && state.state.running.is_some(),
                 has_completed: has_succeeded && !is_init && !restarts_always,
                 ..Container::read(specs().find(|one| one.name == state.name), state, restarts_always)
             }
@@ -392,6 +399,7 @@ impl Container {
         let exit = status.last_exit().map(|ended| Exit {
             is_out_of_memory: ended.reason == "OOMKilled",
             code: ended.exit_code,
+            start_error: (ended.reason == "StartError").then(|| ended.message.to_string()),
             at: ended.finished_at,
         });
         let waiting = status.state.waiting.as_ref();
@@ -403,6 +411,7 @@ impl Container {
             restarts: status.restart_count.try_into().unwrap_or_default(),
             is_running: status.state.running.is_some(),
             has_completed: false,
+            is_awaited: false,
             waiting: waiting.map(|why| (why.reason.to_string(), why.message.to_string())).unwrap_or_default(),
             exit: exit.filter(|exit| exit.code != 0 || exit.is_out_of_memory || restarts_always),
         }

@@ -2,12 +2,13 @@
 //! oldest ones. Pure: no clock or I/O.
 
 use crate::period::{HOUR, MINUTE, Millis, floor};
+use foldhash::quality::RandomState;
 use jiff::Timestamp;
 use skep_abi::DropReason;
 use skep_reports::{FlowEvent, Peer, RefusalReport, Repetitions};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
-use std::hash::{BuildHasher, RandomState};
+use std::hash::BuildHasher as _;
 
 /// Maximum size of all entries, which is enough for about 2,000.
 const MAX_BYTES: usize = 1 << 20;

@@ -148,16 +148,30 @@ impl Past {
             let suffices = |hour: Range<Millis>| {
                 is_coarse && hour.start >= times.start && hour.end <= end.min(in_memory)
             };
-            let mut read = archive.read(&times, suffices, &mut |row| {
-                let wanted = (row.until <= in_memory).then(|| row.figures()).flatten();
-                if let Some((span, samples)) = wanted.filter(|(span, _)| span.overlaps(&times)) {
-                    figures.add(span, samples);
+            // Events take as long to decode as figures, so another thread does that meanwhile.
+            let read = std::thread::scope(|threads| {
+                let (sender, rows) = std::sync::mpsc::sync_channel::<Row>(4);
+                threads.spawn(|| rows.into_iter().for_each(|row| events.add_row(&row)));
+                let pass = |row: &Row| {
+                    drop(sender.send(Row {
+                        until: row.until,
+                        figures: Vec::new(),
+                        events: row.events.clone(),
+                    }))
+                };
+                archive.read(&times, suffices, &mut |row| {
+                    let wanted = (row.until <= in_memory).then(|| row.figures()).flatten();
+                    if let Some((span, samples)) = wanted.filter(|(span, _)| span.overlaps(&times)) {
+                        figures.add(span, samples);
+                    }
+                    pass(row);
+                })?;
+                if query.events == Events::All {
+                    archive.read_singles(&times, &mut |row| pass(row))
+                } else {
+                    Ok(())
                 }
-                events.add_row(row);
             });
-            if query.events == Events::All {
-                read = read.and(archive.read_singles(&times, &mut |row| events.add_row(row)));
-            }
             // The timeline shows the gap, and the next write reports the problem.
             read.unwrap_or_else(|error| tracing::debug!(%error, "cannot read the traffic history"));
         }

@@ -183,9 +183,18 @@ impl<'a> Search<'a> {
                     Kind::OutOfMemory,
                     format!("exceeds its memory limit of {limit}: container {name} was OOMKilled {history}"),
                 ),
+                _ if let Some(error) = &exit.start_error => {
+                    (Kind::Config, format!("cannot start container {name}: {}", error.trim_end_matches('.')))
+                }
                 (_, Some(probe), _) => {
                     let failure = probe_failure(probe, if pod.is_ready { "failed" } else { "fails" });
-                    (Kind::Probe, format!("{failure}: container {name} was killed {history}"))
+                    let is_early = ProbeError::of(probe) == ProbeError::Refused;
+                    let remedy = if is_early {
+                        ". If it starts slowly, its startup probe must allow for that"
+                    } else {
+                        ""
+                    };
+                    (Kind::Probe, format!("{failure}: container {name} was killed {history}{remedy}"))
                 }
                 _ => (
                     Kind::Crash,
@@ -229,6 +238,10 @@ impl<'a> Search<'a> {
                 done.name
             );
             return fault(Kind::Config, text, waited >= START);
+        }
+        if let Some(Container { name, .. }) = pod.containers.iter().rfind(|one| one.is_awaited) {
+            let text = format!("waits for its init container {name}");
+            return fault(Kind::Probe, text, waited >= START);
         }
         let probe = warning(&|one| one.reason == "Unhealthy");
         let text = probe.map_or("runs, but is not ready".to_owned(), |probe| probe_failure(probe, "fails"));
@@ -470,6 +483,18 @@ impl<'a> Search<'a> {
             }
             Some(one) if one.replicas == Some(0) => {
                 (Kind::NoEndpoints, "is scaled to zero".to_owned(), "scale --replicas=1")
+            }
+            Some(one)
+                if one.kind == "DaemonSet"
+                    && self.facts.objects.iter().any(|object| {
+                        object.meta.name == *name && object.status.desired_daemons == Some(0)
+                    }) =>
+            {
+                (
+                    Kind::Pending,
+                    "has no pods: no node matches its nodeSelector, affinity and tolerations".to_owned(),
+                    "describe",
+                )
             }
             _ => (Kind::NoEndpoints, "has no pods".to_owned(), "describe"),
         };

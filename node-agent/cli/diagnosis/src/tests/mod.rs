@@ -140,7 +140,12 @@ fn a_past_period_has_its_own_cause_and_no_later_one() {
     for pod in healthy.namespaces.values_mut().flat_map(|namespace| namespace.pods.values_mut()) {
         (pod.is_ready, pod.changed) = (false, Some(later));
         pod.containers.iter_mut().for_each(|one| {
-            one.exit = Some(crate::facts::Exit { at: Some(later), code: 1, is_out_of_memory: true })
+            one.exit = Some(crate::facts::Exit {
+                at: Some(later),
+                code: 1,
+                is_out_of_memory: true,
+                start_error: None,
+            })
         });
     }
     healthy.nodes.values_mut().for_each(|node| (node.is_ready, node.changed) = (false, Some(later)));

@@ -305,10 +305,12 @@ fn the_state_of_a_pod_is_explained_by_its_other_containers_its_probes_and_its_cl
     let ended = |code| json!({"terminated": {"exitCode": code, "finishedAt": time(80.0)}});
     let killed =
         |code| json!([{"name": "a", "state": {"waiting": {}}, "lastState": ended(code), "restartCount": 5}]);
+    let unstarted = json!([{"name": "a", "state": {"terminated": {"exitCode": 128, "reason": "StartError", "message": "permission denied"}}}]);
     let beside = json!([{"name": "a", "state": ended(0)}, {"name": "b", "state": {"running": {}}}]);
     for (containers, kind, words) in [
         (killed(137), Kind::Probe, "liveness probe with a refused connection"),
         (killed(1), Kind::Crash, "exited with code 1"),
+        (unstarted, Kind::Config, "cannot start container a: permission denied"),
         (beside, Kind::Config, "container a has completed, but b still runs"),
         (json!([]), Kind::Pending, "Its claim data had the warning FailedCreate"),
     ] {
