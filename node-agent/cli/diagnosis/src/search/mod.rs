@@ -184,8 +184,8 @@ impl<'a> Search<'a> {
             (Some((_, episode, _)), None)
                 if episode.is_over
                     && !is_about_past
-                    && let now @ Answer { verdict: Verdict::Cause, .. } =
-                        self.without_episode(&all, None) =>
+                    && let Some((.., now)) =
+                        self.steady(&all).find(|(.., now)| now.verdict == Verdict::Cause) =>
             {
                 now
             }

@@ -21,15 +21,26 @@ fn annotate(namespace: &str) -> String {
 }
 
 impl Search<'_> {
+    /// Explains the trouble that has lasted for as long as anything is known.
+    pub(super) fn steady<'r>(
+        &self,
+        all: &'r [Requests],
+    ) -> impl Iterator<Item = (&'r Requests, Episode, Answer)> {
+        all.iter().filter_map(|requests| {
+            let mut episode = requests.signal.steady()?;
+            episode.slices.end = episode.slices.end.min(self.scope.window.end.max(episode.slices.start + 1));
+            let answer = self.explain(requests, &episode, true);
+            Some((requests, episode, answer))
+        })
+    }
+
     /// `harmless` explains an episode that needs no attention.
     pub(super) fn without_episode(&self, all: &[Requests], harmless: Option<String>) -> Answer {
         let mut notes = Vec::from_iter(harmless);
         let Some(served) = all.first() else { return Answer::default() };
         let mut hangs = false;
-        for (requests, mut episode) in all.iter().filter_map(|one| Some((one, one.signal.steady()?))) {
-            episode.slices.end = episode.slices.end.min(self.scope.window.end.max(episode.slices.start + 1));
+        for (requests, episode, answer) in self.steady(all) {
             hangs |= episode.symptom == Symptom::Waiting && !requests.are_sent;
-            let answer = self.explain(requests, &episode, true);
             let is_long =
                 requests.signal.sum(&episode.slices).latency() >= 1.0 && episode.symptom == Symptom::Slow;
             if answer.verdict == Verdict::Cause || (is_long && !requests.are_sent) {

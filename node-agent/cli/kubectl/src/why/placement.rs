@@ -21,7 +21,7 @@ fn failure(status: &Status, namespace: &str, pod: &str) -> String {
     let names_pod = status.details.as_ref().is_some_and(|details| details.kind == "pods");
     match status.code {
         404 if names_pod => format!(
-            "namespace {namespace} has no pod {pod}; set another namespace with -n, or for a deleted pod ask about workload/NAME"
+            "namespace {namespace} has no pod {pod}; ask about its workload if it was deleted, or set another namespace with -n"
         ),
         404 => "the server cannot explain pods: it is not Skep's, or has to be upgraded".to_owned(),
         403 => {
