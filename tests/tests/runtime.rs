@@ -281,6 +281,11 @@ fn end_while_containerd_is_down(cluster: &TestCluster) -> Result<()> {
         let containers = kernel::subdirectories(&state.join("io.containerd.grpc.v1.cri/containers"));
         containers.iter().filter(|container| container.join("skep-exit").exists()).count() == 2
     })?;
+    // A bundle for which no shim was started any more.
+    let bundles = state.join("io.containerd.runtime.v2.task/k8s.io");
+    let other = kernel::subdirectories(&bundles).pop().context("no bundle")?;
+    fs::create_dir_all(bundles.join("unused/rootfs"))?;
+    fs::copy(other.join("shim-binary-path"), bundles.join("unused/shim-binary-path"))?;
     doomed.into_keys().filter_map(Process::now).for_each(|shim| shim.signal(Signal::SIGKILL));
     cluster.start_containerd()?;
     for name in ["with-task", "without-task"] {

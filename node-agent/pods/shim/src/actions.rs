@@ -112,7 +112,8 @@ fn serve(listener: UnixListener, namespace: String, socket: String) -> Result {
 
 /// Removes what a killed shim has left of a container. containerd also asks for this after an orderly removal.
 fn delete(bundle: Bundle, namespace: String, id: String) -> Result {
-    if !bundle.is_claimed() {
+    // Without a runtime, containerd's shim of version 1.6 would fail, and containerd would keep the bundle forever.
+    if !bundle.is_claimed() && bundle.has_runtime() {
         return hand_over();
     }
     let is_dead = |socket: &String| {

@@ -61,6 +61,11 @@ impl Bundle {
         self.0.join(MARK).exists()
     }
 
+    /// Whether either shim has begun to create the container.
+    pub(crate) fn has_runtime(&self) -> bool {
+        self.0.join(PROGRAM).exists()
+    }
+
     pub(crate) fn socket(&self) -> Option<String> {
         Some(fs::read_to_string(self.0.join(ADDRESS)).ok()?.strip_prefix(SCHEME)?.to_owned())
     }
