@@ -176,7 +176,8 @@ fn map_shows_workloads_with_their_figures_and_names_as_text() -> Result<()> {
     page_with(browser, &url, &["1 node does not answer", "node-2 is switched off"])?;
     save(browser, "silent-node")?;
     cluster.stop();
-    page_with(browser, &url, &["The connection to the cluster is broken"])?;
+    let lost = page_with(browser, &url, &["The connection to the cluster is broken"])?;
+    assert!(!lost.contains(">quiet<"), "{lost}");
     save(browser, "lost-server")
 }
 
@@ -254,7 +255,7 @@ fn flows_of_the_last_minutes_are_merged_and_what_is_missing_is_told() -> Result<
     let cluster = MadeUpCluster::start(5, "web")?;
     let mut running = Running::start(&cluster, &["flows", "--since", "10m"])?;
     let expected =
-        [1, 3, 11, 13].map(|at| format!("00:00:{at:02} node node-{} → 192.0.2.1:80 refused", at % 10));
+        [1, 3, 11, 13].map(|at| format!("01-01 00:00:{at:02} node node-{} → 192.0.2.1:80 refused", at % 10));
     assert_eq!(running.lines()?.collect::<Vec<_>>(), expected, "{}", errors(&cluster));
     assert_eq!(running.0.wait()?.code(), Some(1));
     let errors = errors(&cluster);

@@ -106,6 +106,7 @@ function draw(isNew = false) {
     return;
   }
   units.areCounts = typeof data.period === "string";
+  units.areIncomplete = Boolean(data.error) || data.problems.length > 0;
   const shown = shownGraph(data, state);
   // A filter hides boxes, and leaves the facts about the selected one as they are.
   const whole = shownGraph(data, { ...state, namespaces: null });

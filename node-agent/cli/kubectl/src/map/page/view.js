@@ -45,8 +45,11 @@ const POD_SUFFIX = /^(-[0-9b-df-hj-np-tv-xz]+)+$/;
 
 const short = (value) => (value < 9.95 ? value.toFixed(1) : value.toFixed(0));
 
-/** Whether the graph's figures are the counts of a period instead of rates. The page sets it for each response. */
-const units = { areCounts: false };
+/**
+ * Whether the graph's figures are the counts of a period instead of rates, and whether nodes are missing from them. The page sets both for
+ * each response.
+ */
+const units = { areCounts: false, areIncomplete: false };
 
 /** A rate with its unit: `0.3/s`, `12 req/s`, `4.2k/s`. */
 function perSecondText(rate, noun = "") {
@@ -198,7 +201,9 @@ function activityText(link) {
   const rate = link.opened < NONE ? link.failed : link.opened;
   if (rate < NONE) {
     // Datagrams have no connections.
-    return allBytes(link) >= 0.5 ? [...new Set(link.ports.map((port) => port.split("/")[1]).filter(Boolean))].join(", ") : "quiet";
+    const protocols = new Set(link.ports.map((port) => port.split("/")[1]).filter(Boolean));
+    const nothing = units.areIncomplete ? "not known" : "quiet";
+    return allBytes(link) >= 0.5 ? [...protocols].join(", ") : nothing;
   }
   return rateText(rate, units.areCounts ? " conn." : "") + after(link.connectSeconds);
 }
