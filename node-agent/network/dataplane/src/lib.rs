@@ -24,6 +24,7 @@ mod error;
 mod events;
 mod expiry;
 mod handover;
+#[cfg(feature = "services")]
 pub mod hostports;
 mod ingress_programs;
 #[cfg(feature = "services")]
