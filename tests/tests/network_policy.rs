@@ -5,6 +5,8 @@
 mod domains;
 #[path = "network_policy/large.rs"]
 mod large;
+#[path = "network_policy/reports.rs"]
+mod reports;
 
 use std::collections::BTreeSet;
 use std::io::{BufRead as _, BufReader};

@@ -128,6 +128,8 @@ pub enum EventKind {
     Closed = 3,
     /// A packet was dropped, or a connection refused by the dataplane, for [`Event::reason`].
     Dropped = 4,
+    /// A connection has passed that a reporting policy would have dropped.
+    Reported = 5,
 }
 
 impl EventKind {
@@ -139,6 +141,7 @@ impl EventKind {
             2 => Some(Self::Failed),
             3 => Some(Self::Closed),
             4 => Some(Self::Dropped),
+            5 => Some(Self::Reported),
             _ => None,
         }
     }
@@ -185,7 +188,9 @@ mod tests {
 
     #[test]
     fn event_kinds_keep_their_numbers() {
-        for kind in [EventKind::Opened, EventKind::Failed, EventKind::Closed, EventKind::Dropped] {
+        for kind in
+            [EventKind::Opened, EventKind::Failed, EventKind::Closed, EventKind::Dropped, EventKind::Reported]
+        {
             assert_eq!(EventKind::from_number(kind as u8), Some(kind));
         }
         assert_eq!(EventKind::from_number(0), None);

@@ -186,12 +186,17 @@ pub const DIR_TX: u8 = 1;
 pub struct DropKey {
     /// Interface the program ran on; zero for a socket hook.
     pub ifindex: u32,
-    /// A [`DropReason`].
+    /// A [`DropReason`], or [`DropKey::REPORTED`].
     pub reason: u8,
     /// [`DIR_RX`] or [`DIR_TX`].
     pub direction: u8,
     /// Always zero.
     pub pad: u16,
+}
+
+impl DropKey {
+    /// Counts the connections that reporting policies would have dropped, instead of packets.
+    pub const REPORTED: u8 = u8::MAX;
 }
 
 /// Value of `DROPS`, per CPU.

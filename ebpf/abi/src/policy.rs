@@ -10,6 +10,10 @@ use crate::ipv6::{ICMP6_ECHO, is_link_local};
 use crate::packet::{ICMP_ECHO, ICMP_PARAMETER, ICMP_TIME_EXCEEDED, ICMP_UNREACHABLE, Tuple};
 use crate::{Addr, Owner, proto};
 
+/// Set in the key of a pod's second entry in `POD_POLICIES`. That has the rule sets that the pod would have if its reporting policies were
+/// enforced, too. A connection that they deny passes, and is reported. No interface's index has this bit.
+pub const REPORTING: u32 = 1 << 31;
+
 /// Value of `POD_POLICIES`, whose key is the index of the host's side of a pod's veth pair: the pod's rule sets.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -32,10 +36,12 @@ impl PodPolicies {
         }
     }
 
-    /// Whether policies apply to the pod.
+    /// Whether policies apply to the pod, if only to report.
     #[inline(always)]
     pub const fn is_isolated(&self) -> bool {
-        self.ingress != rule_set::OPEN || self.egress != rule_set::OPEN
+        self.ingress != rule_set::OPEN
+            || self.egress != rule_set::OPEN
+            || self.flags & pod_flags::REPORTS != 0
     }
 }
 
@@ -53,6 +59,8 @@ pub mod rule_set {
 pub mod pod_flags {
     /// The pod may send packets from addresses that are not its own, as routers and VPN gateways do.
     pub const ANY_SOURCE: u64 = 1;
+    /// The pod has a second entry, with [`super::REPORTING`] in its key.
+    pub const REPORTS: u64 = 2;
 }
 
 /// The class of addresses that no policy names; the lowest number of another class is 1. Verdicts of this class apply to

@@ -34,7 +34,17 @@ pub(crate) fn sent(ifindex: u32, bytes: u32) {
 /// Counts a dropped packet, or a refused connection for interface 0.
 #[inline(always)]
 pub(crate) fn dropped(ifindex: u32, direction: u8, reason: DropReason, bytes: u32) {
-    let key = DropKey { ifindex, reason: reason as u8, direction, pad: 0 };
+    add_drop(DropKey { ifindex, reason: reason as u8, direction, pad: 0 }, bytes);
+}
+
+/// Counts a connection that a reporting policy would have dropped.
+#[inline(always)]
+pub(crate) fn reported(ifindex: u32, direction: u8) {
+    add_drop(DropKey { ifindex, reason: DropKey::REPORTED, direction, pad: 0 }, 0);
+}
+
+#[inline(always)]
+fn add_drop(key: DropKey, bytes: u32) {
     match DROPS.get_ptr_mut(key) {
         // SAFETY: as above; in a socket hook, a task that preempts on the same CPU may lose one count.
         Some(count) => unsafe {

@@ -2,9 +2,11 @@
 //! callers have no stack to spare.
 
 use aya_ebpf::programs::TcContext;
-use skep_abi::pod::DIR_TX;
+use skep_abi::pod::{DIR_RX, DIR_TX};
+use skep_abi::policy::Opener;
 use skep_abi::{Addr, DropReason, EventKind};
 
+use crate::packet::Packet;
 use crate::skb::{self, DROP};
 use crate::{balance, capture, count, edge, event, record};
 
@@ -42,6 +44,22 @@ pub(crate) fn packet(ctx: &TcContext, ifindex: u32, direction: u8, reason: DropR
         });
     }
     DROP
+}
+
+/// Counts and reports the connection of a packet that passes, although a reporting policy denies it.
+#[inline(never)]
+pub(crate) fn reported(packet: &Packet, ifindex: u32, opener: Opener) {
+    count::reported(ifindex, if opener == Opener::Peer { DIR_RX } else { DIR_TX });
+    let (at, tuple) = (event::now(), &packet.tuple);
+    if event::admits(true, at, &tuple.src, &tuple.dst, tuple.dport) {
+        event::write(|out| {
+            out.at = at;
+            out.kind = EventKind::Reported as u8;
+            out.reason = DropReason::Policy as u8;
+            out.ifindex = ifindex;
+            out.set_packet(tuple, packet.tcp_flags, packet.is_reply != 0);
+        });
+    }
 }
 
 /// Counts and reports a socket's call to a Service without backends, which is refused.

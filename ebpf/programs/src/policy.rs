@@ -7,16 +7,17 @@ use skep_abi::config::flags;
 use skep_abi::conntrack::Sender;
 use skep_abi::pod::endpoint_flags;
 use skep_abi::policy::{
-    ANY_CLASS, Opener, Position, is_exempt, is_on_link, pod_flags, rule_set, verdict, verdict_prefix,
+    ANY_CLASS, Opener, Position, REPORTING, is_exempt, is_on_link, pod_flags, rule_set, verdict,
+    verdict_prefix,
 };
-use skep_abi::{Addr, CtKind, DropReason, Flow, FlowKey, LocalEndpoint, PodPolicies, proto};
+use skep_abi::{Addr, CtKind, DropReason, Flow, FlowKey, LocalEndpoint, PodPolicies, VerdictKey, proto};
 
 use crate::family::Family;
 use crate::maps::{
     BLOCK_CLASSES, ENDPOINTS, NODE_ADDRS, PEER_CLASSES, POD_POLICIES, POLICY, VERDICTS, config, netns_cookie,
 };
 use crate::packet::{Packed, Packet, source_flags};
-use crate::{flows, fragment, skb, untracked};
+use crate::{drops, flows, fragment, skb, untracked};
 
 /// Checks the source address of a packet from the pod of an interface, and sets [`Packet::source_flags`].
 #[inline(always)]
@@ -143,17 +144,17 @@ fn check_connection(
         opener
     } else {
         // In doubt, each side sends only what its own rules allow.
-        let is_allowed = is_allowed(&packet.flow_key, ifindex, sender, may_be_node) != 0;
+        let is_allowed = passes(packet, ifindex, sender, may_be_node);
         return if is_allowed { Packed::ok(0) } else { Packed::err(DropReason::Policy) };
     };
     packet.is_reply = u8::from(opener != sender);
-    let flow = &mut packet.flow.flow;
-    if (is_known == 0 || !flow.is_current(opener, epoch))
-        && is_allowed(&packet.flow_key, ifindex, opener, may_be_node) == 0
+    if (is_known == 0 || !packet.flow.flow.is_current(opener, epoch))
+        && !passes(packet, ifindex, opener, may_be_node)
     {
         // An existing flow stays: it tells whose rules apply to the next packets.
         return Packed::err(DropReason::Policy);
     }
+    let flow = &mut packet.flow.flow;
     if is_known == 0 || flow.opener != opener as u8 {
         *flow = Flow::new(opener, position, epoch, now);
     }
@@ -192,23 +193,53 @@ fn record(flow: *mut Flow, packet: &Packet, now: u32) {
     unsafe { (*flow).record(packet.tuple.proto, packet.tcp_flags, has_data, sender, now) };
 }
 
-/// Whether the rules of an interface's pod allow a connection that this side opens.
+/// Whether the rules of an interface's pod allow a connection that this side opens. Reports it if its reporting policies do not.
+#[inline(always)]
+fn passes(packet: &Packet, ifindex: u32, opener: Opener, may_be_node: u32) -> bool {
+    let ruling = ruling(&packet.flow_key, ifindex, opener, may_be_node);
+    if ruling == REPORTED {
+        drops::reported(packet, ifindex, opener);
+    }
+    ruling != DENIED
+}
+
+/// Results of [`ruling`].
+const DENIED: u32 = 0;
+const ALLOWED: u32 = 1;
+const REPORTED: u32 = 2;
+
 #[inline(never)]
-fn is_allowed(flow: &FlowKey, ifindex: u32, opener: Opener, may_be_node: u32) -> u32 {
+fn ruling(flow: &FlowKey, ifindex: u32, opener: Opener, may_be_node: u32) -> u32 {
     // SAFETY: as above.
     let policies = unsafe { POD_POLICIES.get(ifindex) };
     let set = policies.map_or(rule_set::CLOSED, |policies| policies.rule_set(opener));
-    if set == rule_set::OPEN || opener == Opener::Peer && may_be_node != 0 && is_node(&flow.peer) {
-        return 1;
+    let reports = policies.is_some_and(|policies| policies.flags & pod_flags::REPORTS != 0);
+    if set == rule_set::OPEN && !reports || opener == Opener::Peer && may_be_node != 0 && is_node(&flow.peer)
+    {
+        return ALLOWED;
     }
     let class = class_of(&flow.peer);
     let mut key = Key::new(verdict_prefix::PORT, flow.verdict_key(set, class, opener));
-    let mut found = VERDICTS.get(&key);
-    if found.is_none() && class != ANY_CLASS {
-        key.data.class = ANY_CLASS;
-        found = VERDICTS.get(&key);
+    if set != rule_set::OPEN && !allows(&mut key) {
+        return DENIED;
     }
-    u32::from(found.is_some_and(|found| *found == verdict::ALLOW))
+    // SAFETY: as above.
+    let reporting = if reports { unsafe { POD_POLICIES.get(ifindex | REPORTING) } } else { None };
+    let set = reporting.map_or(rule_set::OPEN, |policies| policies.rule_set(opener));
+    (key.data.set, key.data.class) = (set, class);
+    // Rule sets that are not known report nothing.
+    if set < rule_set::FIRST || allows(&mut key) { ALLOWED } else { REPORTED }
+}
+
+/// Looks up the verdict for the class in a key, or else for all addresses.
+#[inline(always)]
+fn allows(key: &mut Key<VerdictKey>) -> bool {
+    let mut found = VERDICTS.get(&*key);
+    if found.is_none() && key.data.class != ANY_CLASS {
+        key.data.class = ANY_CLASS;
+        found = VERDICTS.get(&*key);
+    }
+    found.is_some_and(|found| *found == verdict::ALLOW)
 }
 
 /// Whether an address is the node's. Between a pod and its node, link-local addresses are, too.

@@ -190,8 +190,8 @@ impl Agent {
             node: flags.node_name.clone(),
             pods: pod_cidrs.clone(),
             dns: flags.dns_http_address,
-            policies: Box::new(move |interface, direction, connection| {
-                of_pods.refusal(interface, direction, connection)
+            policies: Box::new(move |interface, direction, connection, is_reported| {
+                of_pods.refusal(interface, direction, connection, is_reported)
             }),
             requests: Arc::new(requests.clone()),
             data_dir: flags.data_dir.clone(),

@@ -6,7 +6,7 @@ use skep_dataplane::PodAttachment;
 use skep_dataplane::trace::{PodConnection, Ruling, table_ruling};
 use skep_object::Object;
 use skep_policy::api::{ClusterPolicy, ClusterTier};
-use skep_policy::{Cluster, LocalPod, compile};
+use skep_policy::{Cluster, LocalPod, REPORT_ONLY, compile};
 use skep_views::View as _;
 use std::sync::Arc;
 
@@ -24,7 +24,8 @@ pub(crate) enum Decision {
 }
 
 impl Policies {
-    /// The policies that decide about a connection of the pod with this interface, according to the API.
+    /// The policies that decide about a connection of the pod with this interface, according to the API. `with_reports`, those that only
+    /// report decide, too.
     ///
     /// # Errors
     /// When the policies or the pod are not known, with the reason.
@@ -32,13 +33,14 @@ impl Policies {
         &self,
         interface: PodAttachment,
         connection: &PodConnection,
+        with_reports: bool,
     ) -> Result<Decision, String> {
         let cluster = {
             let state = self.0.state.lock();
             if let Some(missing) = state.missing() {
                 return Err(missing);
             }
-            state.cluster_of(interface)
+            Cluster { enforces_all: with_reports, ..state.cluster_of(interface) }
         };
         let unknown = || "the API server has not sent the Pod".to_owned();
         let pod = cluster.local.first().filter(|pod| pod.pod.is_some()).ok_or_else(unknown)?;
@@ -79,6 +81,7 @@ fn decide(cluster: &Cluster, pod: &LocalPod, connection: &PodConnection) -> Deci
         dns: cluster.dns.clone(),
         pod_ranges: cluster.pod_ranges.clone(),
         domains: domains.map(|(name, _)| (name.clone(), vec![connection.peer])).collect(),
+        enforces_all: cluster.enforces_all,
         ..Cluster::default()
     };
     let question = Question { pod, connection, base };
@@ -173,7 +176,7 @@ fn of_tier(policies: &[Arc<Object>], tier: ClusterTier) -> Vec<&Arc<Object>> {
 fn deny_all(namespace: &str) -> Option<Arc<Object>> {
     let policy = json!({
         "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy",
-        "metadata": {"namespace": namespace, "name": "deny-all"},
+        "metadata": {"namespace": namespace, "name": "deny-all", "annotations": {REPORT_ONLY: "false"}},
         "spec": {"podSelector": {}, "policyTypes": ["Ingress", "Egress"]},
     });
     Object::from_value(policy, 0, &[]).ok().map(Arc::new)

@@ -60,7 +60,8 @@ struct Shared {
     enforced: watch::Sender<Enforced>,
     /// For Events of policies for which the node has no room.
     events: Option<Recorder>,
-    refusals: Mutex<refusals::Recent>,
+    /// Those for drops, and those for reports.
+    refusals: Mutex<[refusals::Recent; 2]>,
 }
 
 impl Default for Shared {

@@ -1,6 +1,7 @@
 //! Names the policy and the rule that have dropped a packet.
 
 use super::{Decision, Policies};
+use skep_abi::policy::REPORTING;
 use skep_dataplane::PodAttachment;
 use skep_dataplane::trace::{Direction, PodConnection};
 use skep_traffic::connections::Refusal;
@@ -46,14 +47,16 @@ impl Recent {
 
 impl Policies {
     /// What has dropped a packet of the pod with this interface; nothing if that is not known. Only protocols with ports have a
-    /// `connection`.
+    /// `connection`. For a packet that `is_reported`, it is what would have dropped it.
     pub(crate) fn refusal(
         &self,
         interface: &PodAttachment,
         direction: Direction,
         connection: Option<PodConnection>,
+        is_reported: bool,
     ) -> Refusal {
-        let isolating = self.isolating(interface.ifindex, direction);
+        let isolating =
+            self.isolating(interface.ifindex | if is_reported { REPORTING } else { 0 }, direction);
         let (in_namespace, cluster_wide): (Vec<_>, Vec<_>) =
             isolating.into_iter().partition(|key| key.contains('/'));
         // NetworkPolicies drop what none of them allows, so they decide together.
@@ -65,13 +68,13 @@ impl Policies {
                 _ => Refusal::default(),
             };
         };
-        let search = || match self.decision(interface.clone(), &connection) {
+        let search = || match self.decision(interface.clone(), &connection, is_reported) {
             Ok(Decision::Forbid { policy, rule }) => Refusal { policies: vec![policy], rule },
             Ok(Decision::Deny(_)) => of_namespace,
             // The policies have changed since.
             _ => Refusal::default(),
         };
-        self.0.refusals.lock().answer(connection, Instant::now, search)
+        self.0.refusals.lock()[usize::from(is_reported)].answer(connection, Instant::now, search)
     }
 }
 

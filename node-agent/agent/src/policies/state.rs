@@ -375,6 +375,7 @@ impl State {
             dns,
             pod_ranges: self.pod_ranges.clone(),
             domains: self.domains.by_name(),
+            enforces_all: false,
         }
     }
 }

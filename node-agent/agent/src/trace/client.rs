@@ -209,7 +209,7 @@ impl Tracer {
             });
         };
         let ruling = maps.ruling(interface.ifindex, &subject.connection).map_err(text)?;
-        let decision = self.policies.decision(interface.clone(), &subject.connection);
+        let decision = self.policies.decision(interface.clone(), &subject.connection, false);
         Ok(policy::explain(subject, ruling, &decision))
     }
 

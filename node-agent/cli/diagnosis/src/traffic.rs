@@ -272,27 +272,29 @@ fn figures(timeline: &Timeline) -> Vec<Raw<'_>> {
 fn events(history: &FlowHistory, now: Timestamp) -> impl Iterator<Item = Raw<'_>> {
     let now = history.timeline.as_ref().and_then(|timeline| timeline.at.parse().ok()).unwrap_or(now);
     let age = move |time: &str| Some(now.duration_since(time.parse().ok()?).as_secs_f64().max(0.0));
-    history.events.iter().filter(|event| event.omitted == 0).filter_map(move |event| {
-        let (until, times) = (age(event.until())?, event.times() as f64);
-        let sums = Sums { count: times, errors: times, ..Sums::default() };
-        let series = Series {
-            measure: Measure::Other,
-            event: Some(event),
-            client: Side::default(),
-            server: Side::default(),
-            service: event.service.clone(),
-            port: event.server_port,
-            protocol: &event.protocol,
-            name: "",
-            points: vec![Point {
-                from: age(&event.at)?.max(until + 0.001),
-                until,
-                sums,
-                code: &event.reason,
-            }],
-        };
-        Some((series, &event.client, &event.server))
-    })
+    history.events.iter().filter(|event| event.omitted == 0 && !event.is_reported()).filter_map(
+        move |event| {
+            let (until, times) = (age(event.until())?, event.times() as f64);
+            let sums = Sums { count: times, errors: times, ..Sums::default() };
+            let series = Series {
+                measure: Measure::Other,
+                event: Some(event),
+                client: Side::default(),
+                server: Side::default(),
+                service: event.service.clone(),
+                port: event.server_port,
+                protocol: &event.protocol,
+                name: "",
+                points: vec![Point {
+                    from: age(&event.at)?.max(until + 0.001),
+                    until,
+                    sums,
+                    code: &event.reason,
+                }],
+            };
+            Some((series, &event.client, &event.server))
+        },
+    )
 }
 
 /// A node knows the names of its own pods and of those behind Services. This has the others.

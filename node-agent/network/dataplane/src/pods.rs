@@ -128,13 +128,22 @@ pub(crate) fn counters(maps: &Maps) -> Result<Counters> {
     let mut counters = Counters::default();
     for (ifindex, record) in maps.pods()? {
         let traffic = maps.traffic(ifindex)?.unwrap_or_default();
-        counters.pods.push(PodTraffic { pod: attachment(ifindex, &record), traffic, drops: Vec::new() });
+        counters.pods.push(PodTraffic {
+            pod: attachment(ifindex, &record),
+            traffic,
+            drops: Vec::new(),
+            reported: [0; 2],
+        });
     }
     for (key, count) in maps.drops()? {
+        let (inbound, mut pod) =
+            (key.direction == DIR_RX, counters.pods.iter_mut().find(|p| p.pod.ifindex == key.ifindex));
+        if let Some(pod) = pod.as_mut().filter(|_| key.reason == skep_abi::DropKey::REPORTED) {
+            pod.reported[usize::from(!inbound)] = count.packets;
+        }
         let Some(reason) = DropReason::from_number(key.reason) else { continue };
-        let inbound = key.direction == DIR_RX;
         let drops = Drops { reason, inbound, packets: count.packets, bytes: count.bytes };
-        match counters.pods.iter_mut().find(|p| p.pod.ifindex == key.ifindex) {
+        match pod {
             Some(pod) => pod.drops.push(drops),
             None => counters.node_drops.push((key.ifindex, drops)),
         }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use skep_abi::PodPolicies;
 use skep_abi::config::flags;
 use skep_abi::pod::endpoint_flags;
+use skep_abi::policy::REPORTING;
 
 use crate::error::Result;
 use crate::maps::Maps;
@@ -92,7 +93,7 @@ impl Policies {
         if active {
             kernel_config::set_flag(node, flags::POLICIES, true)?;
         }
-        let isolated = sets.values().filter(|policies| policies.is_isolated()).count();
+        let isolated = sets.range(..REPORTING).filter(|(_, policies)| policies.is_isolated()).count();
         let report = PolicyReport { isolated, verdicts: self.tables.verdicts.len(), writes };
         too_large.map_or(Ok(report), Err)
     }

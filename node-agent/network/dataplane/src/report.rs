@@ -110,6 +110,8 @@ pub struct PodTraffic {
     pub traffic: Traffic,
     /// Dropped packets by reason.
     pub drops: Vec<Drops>,
+    /// Connections that reporting policies would have dropped: those to the pod, and those from it.
+    pub reported: [u64; 2],
 }
 
 /// Packets dropped, or connections refused, for one reason.

@@ -11,9 +11,10 @@ use common::node::{NEXT, Node, Plan, REDIRECT, V6, both, run};
 use common::packet::extension::options;
 use common::packet::{IcmpError, Ip, Packet};
 use common::policies::{
-    Policies, Rule, all, deny, drops, enforce, forget_connections, ports, received, sent,
+    Policies, Rule, all, deny, drops, enforce, entries, forget_connections, ports, received, sent,
 };
 use common::{preloaded, sandboxed};
+use skep_abi::EventKind;
 use skep_abi::policy::ANY_CLASS;
 use skep_dataplane::DropReason;
 
@@ -82,6 +83,35 @@ fn isolated_pod_opens_only_allowed_connections() {
         }
         let request = tcp(p.outside, p.pod_a, CLIENT, 8080, SYN);
         assert!(received(sandbox, node.a, &request) && sent(sandbox, node.a, &request.answer()));
+    });
+}
+
+#[test]
+fn reporting_rules_drop_nothing_open_nothing_and_report_each_connection_once() {
+    both(|sandbox, p| {
+        let node = Node::new(sandbox);
+        let (enforced, all) = ([ports(FRIEND, TCP, 80..=81)], [ports(FRIEND, TCP, 81..=82)]);
+        let policies =
+            Policies::of(&node.dataplane).class(p.pod_a, FRIEND).pod(node.b, Some(&enforced), None);
+        enforce(&node.dataplane, &policies.clone().reporting(node.b, Some(&all), Some(&[])));
+        let mut events = node.dataplane.events().unwrap();
+        let to_b = |port, flags| sent(sandbox, node.a, &tcp(p.pod_a, p.pod_b, CLIENT, port, flags));
+        assert_eq!([to_b(80, SYN), to_b(81, SYN), to_b(82, SYN)], [true, true, false]);
+        assert!(sent(sandbox, node.b, &tcp(p.pod_a, p.pod_b, CLIENT, 80, SYN).answer()) && to_b(80, ACK));
+        assert!(sent(sandbox, node.b, &Packet::udp(Ip::new(p.pod_b, p.outside), CLIENT, 123, true)));
+        enforce(&node.dataplane, &policies);
+        assert!(sent(sandbox, node.b, &tcp(p.pod_b, p.outside, CLIENT, 443, SYN)));
+
+        let mut seen = Vec::new();
+        events
+            .read(&mut |event| seen.push((event.kind, event.ifindex, u16::from_be(event.edge.port))))
+            .unwrap();
+        let [reported, dropped] = [EventKind::Reported, EventKind::Dropped].map(|kind| kind as u8);
+        assert_eq!(seen, [(reported, node.b, 80), (dropped, node.b, 82), (reported, node.b, 123)]);
+        let counters = node.dataplane.counters().unwrap();
+        let of_b = counters.pods.iter().find(|one| one.pod.ifindex == node.b).unwrap();
+        assert_eq!((of_b.reported, drops(&node.dataplane, DropReason::Policy)), ([1, 1], 1));
+        assert_eq!(entries(&node.dataplane, "POD_POLICIES"), counters.pods.len() as u64);
     });
 }
 

@@ -3,7 +3,7 @@
 //! ClusterNetworkPolicies come first. The policies of namespaces follow in the order of the share that their namespace needs for them and
 //! for its smaller policies, measured without other namespaces. Of shares within a factor of two, the older policy comes first. A policy
 //! that does not fit beside the earlier ones is refused, whether it needs the room itself or splits the classes of others. The result
-//! depends only on the state of the cluster.
+//! depends only on the state of the cluster. Policies that only report get what all others leave.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -31,8 +31,15 @@ pub struct Refused {
     pub message: String,
 }
 
-/// The policies and directions that were refused, each with the limit that it reached.
-pub(crate) type Refusals = BTreeMap<(Arc<Origin>, bool), Limit>;
+/// The parts that were refused, each with the limit that it reached.
+pub(crate) type Refusals = BTreeMap<(Arc<Origin>, [bool; 2]), Limit>;
+
+impl Part<'_> {
+    /// Its key in [`Refusals`]. A policy that is enforced from now on has another claim to room.
+    fn key(&self) -> (Arc<Origin>, [bool; 2]) {
+        (self.policy.origin.clone(), [self.is_ingress, self.reports])
+    }
+}
 
 /// The parts of policies that are in force.
 pub(crate) struct Admission<'a> {
@@ -58,7 +65,7 @@ impl<'a> Admission<'a> {
     pub(crate) fn as_before(node: &'a Node<'a>, budget: Budget, before: &Refusals) -> Option<Self> {
         let (mut this, mut others) = (Self::empty(node, budget), Vec::new());
         for (position, part) in node.parts.iter().enumerate() {
-            match before.get(&(part.policy.origin.clone(), part.is_ingress)) {
+            match before.get(&part.key()) {
                 Some(limit) => this.refuse(&[position], *limit),
                 None => others.push(position),
             }
@@ -68,8 +75,7 @@ impl<'a> Admission<'a> {
 
     /// What [`Self::as_before`] needs.
     pub(crate) fn refusals(&self) -> Refusals {
-        let key = |part: &Part<'_>| (part.policy.origin.clone(), part.is_ingress);
-        self.refused.iter().map(|&(part, limit)| (key(&self.node.parts[part]), limit)).collect()
+        self.refused.iter().map(|&(part, limit)| (self.node.parts[part].key(), limit)).collect()
     }
 
     /// Admits as many parts as the budget allows.
@@ -81,8 +87,10 @@ impl<'a> Admission<'a> {
         }
         parts
             .sort_by_cached_key(|part| (size(&node.parts[*part]).ilog2(), &node.parts[*part].policy.created));
+        let (reporting, enforced): (Vec<usize>, Vec<usize>) =
+            parts.iter().partition(|part| node.parts[**part].reports);
         let (of_namespaces, global): (Vec<usize>, _) =
-            parts.iter().partition(|part| node.parts[**part].policy.tier == Tier::Network);
+            enforced.iter().partition(|part| node.parts[**part].policy.tier == Tier::Network);
         if let Err(limit) = this.admit(&[], &mut 0) {
             this.refuse(&parts, limit);
             return this;
@@ -100,6 +108,7 @@ impl<'a> Admission<'a> {
             .sort_by_key(|&(part, times)| (Reverse(times.max(1).ilog2()), &node.parts[part].policy.created));
         this.admit_in_order(measured.into_iter().map(|(part, _)| part).collect(), true);
         doubtful.into_iter().for_each(|parts| this.admit_in_order(parts, false));
+        this.admit_in_order(reporting, true);
         this
     }
 
@@ -206,8 +215,10 @@ impl<'a> Admission<'a> {
         }
         let mut all = Vec::new();
         for mut parts in by_owner.into_values() {
-            // Policies without rules have their full effect.
-            parts.retain(|(part, _)| !self.node.parts[*part].rules.is_empty());
+            // Enforced policies without rules have their full effect.
+            parts.retain(|(part, _)| {
+                self.node.parts[*part].reports || !self.node.parts[*part].rules.is_empty()
+            });
             parts.sort_by_cached_key(|(part, _)| (Reverse(size(&self.node.parts[*part])), *part));
             let unnamed = parts.len().saturating_sub(MAX_NAMED);
             for (part, limit) in parts.into_iter().take(MAX_NAMED) {
@@ -233,7 +244,9 @@ impl<'a> Admission<'a> {
             || "the agent's time and memory for policies".to_owned(),
             |map| format!("the {} entries of the eBPF map {map}", self.budget.room(limit)),
         );
-        let (effect, cause) = if part.policy.tier == Tier::Network {
+        let (effect, cause) = if part.reports {
+            ("report nothing", format!("other policies leave too little of {resource}"))
+        } else if part.policy.tier == Tier::Network {
             let namespace = &part.policy.origin.namespace;
             ("allow nothing", format!("the namespace {namespace} needs more than its share of {resource}"))
         } else {

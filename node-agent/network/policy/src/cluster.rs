@@ -108,4 +108,6 @@ pub struct Cluster {
     pub pod_ranges: Vec<(IpAddr, u8)>,
     /// Addresses of DNS names, in lower case and without a dot at the end.
     pub domains: BTreeMap<Box<str>, Vec<IpAddr>>,
+    /// Whether policies that only report count as enforced.
+    pub enforces_all: bool,
 }

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use skep_abi::policy::rule_set;
+use skep_abi::policy::{REPORTING, rule_set};
 use skep_dataplane::{PolicyRoom, PolicyTables};
 use skep_object::Object;
 
@@ -11,7 +11,7 @@ use crate::admission::{Admission, Refusals, Refused};
 use crate::budget::Budget;
 use crate::policy::Policy;
 use crate::read::{cluster_network_policy, network_policy, selects_nodes};
-use crate::tables::{DomainRules, Node, PoliciesOfPods};
+use crate::tables::{DomainRules, MAX_REPORTING, Node, PoliciesOfPods};
 use crate::transition::steps;
 use crate::{Cluster, Machine};
 
@@ -106,9 +106,16 @@ impl Compiler {
         let is_provisional = was_kept && !self.refusals.is_empty();
         let (refused, domains) = (admission.refused(), node.domains(&admission.admitted));
         let tables = node.tables(admission.draft);
-        let isolated =
-            tables.pods.values().filter(|pod| pod.ingress.max(pod.egress) >= rule_set::FIRST).count();
-        let problems = policies.iter().flat_map(|policy| policy.problems.iter().cloned()).collect();
+        let isolated = tables
+            .pods
+            .range(..REPORTING)
+            .filter(|(_, pod)| pod.ingress.max(pod.egress) >= rule_set::FIRST)
+            .count();
+        let is_silent = !node.can_report() && node.parts.iter().any(|part| part.reports);
+        let silence = is_silent
+            .then(|| format!("policies report nothing on a node with more than {MAX_REPORTING} pods"));
+        let problems =
+            policies.iter().flat_map(|policy| policy.problems.iter().cloned()).chain(silence).collect();
         (
             tables,
             Update {

@@ -42,7 +42,7 @@ pub use classes::{DNS_PORT, dns_pod};
 pub use cluster::{Cluster, Labels, LocalPod, Machine, NamedPort, Pod, Server};
 #[cfg(feature = "kernel")]
 pub use compiler::{Compiler, Update, compile};
-pub use policy::Origin;
+pub use policy::{Origin, REPORT_ONLY};
 pub use read::selects_nodes;
 #[cfg(feature = "kernel")]
 pub use tables::{DomainRules, PoliciesOfPods};

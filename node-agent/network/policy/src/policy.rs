@@ -5,10 +5,13 @@ use std::sync::Arc;
 
 use skep_object::{LabelSelector, Object};
 
-use crate::NamedPort;
 use crate::api::Metadata;
 use crate::peer::{Peer, PodSelector, Scope};
 use crate::traffic::{ALL_PORTS, Traffic};
+use crate::{Cluster, NamedPort};
+
+/// With the value `true`, the annotation of a policy that reports what it would drop, or the label of a namespace whose NetworkPolicies do.
+pub const REPORT_ONLY: &str = "skep.dev/report-only";
 
 /// The size up to which rules that deny stay as they are in a policy that does not fit.
 const SMALL_RULES: usize = 64;
@@ -68,6 +71,8 @@ pub(crate) struct Policy {
     pub(crate) origin: Arc<Origin>,
     /// When it was created, in a form that sorts by time.
     pub(crate) created: Box<str>,
+    /// What its own annotation says about [`REPORT_ONLY`].
+    report_only: Option<bool>,
     /// The pods that it applies to.
     pub(crate) subject: PodSelector,
     /// Rules for connections to these pods; none if it does not apply to them.
@@ -95,11 +100,25 @@ impl Policy {
             name: origin.to_string(),
             origin: Arc::new(origin),
             created: metadata.created.as_str().into(),
+            report_only: metadata
+                .annotations
+                .get(REPORT_ONLY)
+                .filter(|value| !value.is_empty())
+                .map(|value| value == "true"),
             subject: PodSelector { scope: Scope::Named("".into()), pods: LabelSelector::default() },
             ingress: None,
             egress: None,
             problems: Vec::new(),
         }
+    }
+
+    /// Whether it only reports.
+    pub(crate) fn reports(&self, cluster: &Cluster) -> bool {
+        let of_namespace = || {
+            let labels = cluster.namespaces.get(&self.origin.namespace);
+            labels.and_then(|labels| labels.get(REPORT_ONLY)).is_some_and(|value| &**value == "true")
+        };
+        !cluster.enforces_all && self.report_only.unwrap_or_else(of_namespace)
     }
 
     /// The order in which policies decide. The API leaves it open for two with the same priority.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use skep_abi::policy::{ANY_CLASS, pod_flags, rule_set};
+use skep_abi::policy::{ANY_CLASS, REPORTING, pod_flags, rule_set};
 use skep_abi::proto::{TCP, UDP};
 use skep_abi::{PodPolicies, VerdictKey};
 use skep_dataplane::PolicyTables;
@@ -19,6 +19,9 @@ use crate::selection::PodSelectors;
 use crate::traffic::Traffic;
 use crate::{Cluster, LocalPod, NamedPort, Pod};
 
+/// Maximum number of pod interfaces with which a node reports. Each needs a second entry, and new pods must find room.
+pub(crate) const MAX_REPORTING: usize = skep_abi::limits::PODS as usize / 2 - 24;
+
 /// The DNS names in the rules of this node's pods.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DomainRules {
@@ -28,7 +31,8 @@ pub struct DomainRules {
     pub pods: BTreeSet<u32>,
 }
 
-/// The policies that apply to connections to a pod and from it, by its interface. NetworkPolicies come first.
+/// The enforced policies for connections to a pod and from it, by its interface. NetworkPolicies come first. With [`REPORTING`] in the key,
+/// they are joined by those that report, if there are any.
 pub type PoliciesOfPods = BTreeMap<u32, [Vec<Arc<Origin>>; 2]>;
 
 /// The rules of a policy for one direction. They are in force together, or not at all.
@@ -36,6 +40,8 @@ pub(crate) struct Part<'a> {
     pub(crate) policy: &'a Policy,
     pub(crate) is_ingress: bool,
     pub(crate) rules: &'a [Rule],
+    /// Whether its policy only reports. Such a part has no substitute.
+    pub(crate) reports: bool,
     /// What is in force otherwise.
     pub(crate) substitute: Vec<Rule>,
 }
@@ -54,14 +60,16 @@ pub(crate) struct Node<'a> {
     /// In the order in which they decide.
     pub(crate) parts: Vec<Part<'a>>,
     subjects: Vec<Subject<'a>>,
+    /// Whether the cluster has policies, and all of them only report.
+    only_reports: bool,
     /// For each known pod the position of its subject for ingress. The next one is for egress.
     subject_of: HashMap<&'a Pod, usize>,
 }
 
 /// Tables whose size is known, before they are written out.
 pub(crate) struct Draft {
-    /// The number of each subject's rule set.
-    numbers: Vec<u64>,
+    /// For each subject, the number of its rule set, and that with its reporting policies.
+    numbers: Vec<[u64; 2]>,
     pub(crate) sets: BTreeMap<u64, RuleSet>,
     pub(crate) classes: Classes,
     rows: Rows,
@@ -104,11 +112,20 @@ impl<'a> Node<'a> {
                 policy,
                 is_ingress,
                 rules,
+                reports: policy.reports(cluster),
                 substitute: Rule::substitute(rules),
             }));
         }
         subjects.iter_mut().flat_map(|subject| &mut subject.parts).for_each(|part| *part = positions[*part]);
-        Self { cluster, addresses: PodAddresses::new(cluster), parts: used, subjects, subject_of }
+        let only_reports = !policies.is_empty() && policies.iter().all(|policy| policy.reports(cluster));
+        Self {
+            cluster,
+            addresses: PodAddresses::new(cluster),
+            parts: used,
+            subjects,
+            only_reports,
+            subject_of,
+        }
     }
 
     /// Computes the tables in which the `admitted` parts are in force, and the substitutes of the others. With a namespace, they have
@@ -124,16 +141,15 @@ impl<'a> Node<'a> {
             |part: usize| if admitted[part] { self.parts[part].rules } else { &self.parts[part].substitute };
         let (mut numbers, mut sets, mut ids) = (Vec::new(), BTreeMap::new(), Numbers::default());
         let mut known: HashMap<(Vec<usize>, Option<Vec<NamedPort>>), u64> = HashMap::new();
-        for subject in
-            self.subjects.iter().filter(|one| namespace.is_none_or(|name| *name == *one.pod.namespace))
-        {
+        let mut number_of = |subject: &Subject<'_>, with_reports: bool| {
+            let counts = |part: &&usize| !self.parts[**part].reports || with_reports && admitted[**part];
             // Of NetworkPolicies without rules, one is enough.
-            let isolating = subject.parts.iter().find(|part| tier(**part) == Tier::Network);
+            let isolating = subject.parts.iter().filter(counts).find(|part| tier(**part) == Tier::Network);
             let matters = |part: &&usize| {
                 let is_included = namespace.is_none() || tier(**part) == Tier::Network;
                 is_included && (!rules(**part).is_empty() || Some(*part) == isolating)
             };
-            let parts: Vec<usize> = subject.parts.iter().filter(matters).copied().collect();
+            let parts: Vec<usize> = subject.parts.iter().filter(counts).filter(matters).copied().collect();
             let mut names = BTreeSet::new();
             for rule in parts.iter().flat_map(|part| rules(*part)) {
                 budget.work(1 + rule.ports.names.len())?;
@@ -142,8 +158,7 @@ impl<'a> Node<'a> {
             let ports = subject.pod.ports.iter().filter(|port| names.contains(&port.name)).cloned();
             let key = (parts, subject.is_ingress.then(|| ports.collect()));
             if let Some(number) = known.get(&key) {
-                numbers.push(*number);
-                continue;
+                return Ok(*number);
             }
             let policies = key.0.iter().map(|part| (tier(*part), rules(*part)));
             let number = RuleSet::new(policies, key.1.as_deref(), budget)?.map_or(rule_set::OPEN, |set| {
@@ -152,7 +167,15 @@ impl<'a> Node<'a> {
                 number
             });
             known.insert(key, number);
-            numbers.push(number);
+            Ok(number)
+        };
+        for subject in
+            self.subjects.iter().filter(|one| namespace.is_none_or(|name| *name == *one.pod.namespace))
+        {
+            let enforced = number_of(subject, false)?;
+            let reports = self.can_report()
+                && subject.parts.iter().any(|part| self.parts[*part].reports && admitted[*part]);
+            numbers.push([enforced, if reports { number_of(subject, true)? } else { enforced }]);
         }
         let classes = Classes::new(self.cluster, &self.addresses, &sets, budget)?;
         let rows = rows(&sets, &classes, budget)?;
@@ -161,17 +184,28 @@ impl<'a> Node<'a> {
 
     /// Writes out a draft for all namespaces. Without one, all pods with policies are closed.
     pub(crate) fn tables(&self, draft: Option<Draft>) -> PolicyTables {
-        let number = |subject: usize| match &draft {
+        let numbers = |subject: usize| match &draft {
             Some(draft) => draft.numbers[subject],
-            None if self.subjects[subject].parts.is_empty() => rule_set::OPEN,
-            None => rule_set::CLOSED,
+            None if self.subjects[subject].parts.iter().all(|part| self.parts[*part].reports) => {
+                [rule_set::OPEN; 2]
+            }
+            None => [rule_set::CLOSED; 2],
         };
         let mut tables = PolicyTables::default();
         for local in &self.cluster.local {
             let subject = self.subject_of(local);
+            let both =
+                [0, 1].map(|next| subject.map_or([rule_set::CLOSED; 2], |first| numbers(first + next)));
+            // Policies that only report must not stop a router.
+            let mut flags = if local.any_source || self.only_reports { pod_flags::ANY_SOURCE } else { 0 };
             let [ingress, egress] =
-                [0, 1].map(|next| subject.map_or(rule_set::CLOSED, |first| number(first + next)));
-            let flags = if local.any_source { pod_flags::ANY_SOURCE } else { 0 };
+                both.map(|[enforced, all]| if all == enforced { rule_set::OPEN } else { all });
+            let reporting = PodPolicies { ingress, egress, flags: 0 };
+            if reporting.is_isolated() {
+                tables.pods.insert(local.ifindex | REPORTING, reporting);
+                flags |= pod_flags::REPORTS;
+            }
+            let [ingress, egress] = both.map(|[enforced, _]| enforced);
             tables.pods.insert(local.ifindex, PodPolicies { ingress, egress, flags });
         }
         let Some(Draft { classes, rows, .. }) = draft else { return tables };
@@ -187,17 +221,27 @@ impl<'a> Node<'a> {
 
     /// The policies of the known pods.
     pub(crate) fn policies(&self) -> PoliciesOfPods {
-        let of_subject = |subject: &Subject<'_>| {
-            let mut all: Vec<_> =
-                subject.parts.iter().map(|part| self.parts[*part].policy.origin.clone()).collect();
+        let of_subject = |subject: usize, with_reports: bool| {
+            let parts = self.subjects[subject].parts.iter().map(|part| &self.parts[*part]);
+            let parts = parts.filter(|part| with_reports || !part.reports);
+            let mut all: Vec<_> = parts.map(|part| part.policy.origin.clone()).collect();
             all.sort_by_key(|policy| policy.namespace.is_empty());
             all
         };
-        let known =
-            self.cluster.local.iter().filter_map(|local| Some((local.ifindex, self.subject_of(local)?)));
-        known
-            .map(|(ifindex, first)| (ifindex, [first, first + 1].map(|one| of_subject(&self.subjects[one]))))
-            .collect()
+        let mut policies = PoliciesOfPods::new();
+        for local in &self.cluster.local {
+            let Some(first) = self.subject_of(local) else { continue };
+            let [enforced, all] =
+                [false, true].map(|with_reports| [first, first + 1].map(|one| of_subject(one, with_reports)));
+            policies.extend((all != enforced).then_some((local.ifindex | REPORTING, all)));
+            policies.insert(local.ifindex, enforced);
+        }
+        policies
+    }
+
+    /// Whether the map of pods has room for their second entries.
+    pub(crate) fn can_report(&self) -> bool {
+        self.cluster.local.len() <= MAX_REPORTING
     }
 
     fn subject_of(&self, local: &LocalPod) -> Option<usize> {

@@ -7,9 +7,10 @@
 //! Each step fits into the maps beside the one before. Where no such steps exist, the pods with the largest rule sets that change are
 //! closed during the update.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
-use skep_abi::policy::{ANY_CLASS, rule_set};
+use skep_abi::policy::{ANY_CLASS, REPORTING, rule_set};
 use skep_abi::{Addr, PodPolicies, VerdictKey};
 use skep_dataplane::{PolicyRoom, PolicyTables};
 
@@ -26,7 +27,13 @@ pub(crate) fn steps(old: &PolicyTables, new: &PolicyTables, room: PolicyRoom) ->
     if old == new {
         return Vec::new();
     }
-    let mut steps = open_steps(old, new, room).unwrap_or_else(|| reduced_steps(old, new, room));
+    // A pod that stops reporting leaves these rule sets like any others. Its entry goes afterwards.
+    let mut next = Cow::Borrowed(new);
+    for key in old.pods.range(REPORTING..).map(|(key, _)| key).filter(|key| !new.pods.contains_key(key)) {
+        next.to_mut().pods.insert(*key, PodPolicies::default());
+    }
+    let mut steps = open_steps(old, &next, room).unwrap_or_else(|| reduced_steps(old, &next, room));
+    steps.extend(matches!(next, Cow::Owned(_)).then(|| new.clone()));
     steps.dedup();
     steps
 }

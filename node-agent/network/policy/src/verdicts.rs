@@ -42,8 +42,9 @@ pub type Refusal<'a> = Vec<&'a str>;
 /// The policies of a cluster.
 #[derive(Debug)]
 pub struct Verdicts {
-    /// In the order in which they decide.
+    /// Those that are enforced, in the order in which they decide.
     policies: Vec<Policy>,
+    reporting: Vec<Policy>,
     namespaces: Namespaces,
 }
 
@@ -56,12 +57,18 @@ impl Verdicts {
         let mut policies: Vec<Policy> =
             cluster.policies.iter().map(|object| network_policy(object)).chain(global).collect();
         policies.sort_unstable_by(Policy::precedence);
-        Self { policies, namespaces: cluster.namespaces.clone() }
+        let (reporting, policies) = policies.into_iter().partition(|policy| policy.reports(cluster));
+        Self { policies, reporting, namespaces: cluster.namespaces.clone() }
+    }
+
+    /// The names of the policies that only report. They have no part in any verdict.
+    pub fn reporting(&self) -> impl Iterator<Item = &str> {
+        self.reporting.iter().map(|policy| policy.name.as_str())
     }
 
     /// What cannot be read in the policies, in a sentence each.
     pub fn problems(&self) -> impl Iterator<Item = &str> {
-        self.policies.iter().flat_map(|policy| &policy.problems).map(String::as_str)
+        self.policies.iter().chain(&self.reporting).flat_map(|policy| &policy.problems).map(String::as_str)
     }
 
     /// Whether any policy applies to a pod.

@@ -179,11 +179,26 @@ impl EventLog {
         entries.sort_by_key(|entry| Reverse(entry.last));
         let mut seen = HashSet::new();
         let report = |entry: &Entry| {
-            let FlowEvent { client, server, server_port: port, protocol, policies, .. } = entry.event()?;
+            let event = entry.event()?;
+            let is_reported = event.is_reported();
+            let FlowEvent { client, server, server_port: port, protocol, policies, .. } = event;
             let idle_seconds = now.duration_since(entry.last).as_secs_f64().max(0.0);
-            let is_new =
-                seen.insert((client.address.clone(), server.address.clone(), port, protocol.clone()));
-            is_new.then_some(RefusalReport { client, server, port, protocol, policies, idle_seconds })
+            let is_new = seen.insert((
+                client.address.clone(),
+                server.address.clone(),
+                port,
+                protocol.clone(),
+                is_reported,
+            ));
+            is_new.then_some(RefusalReport {
+                client,
+                server,
+                port,
+                protocol,
+                policies,
+                idle_seconds,
+                is_reported,
+            })
         };
         entries.into_iter().filter_map(report).take(limit).collect()
     }

@@ -232,6 +232,8 @@ pub struct RefusalReport {
     pub policies: Vec<String>,
     /// Time since the last dropped packet.
     pub idle_seconds: f64,
+    /// Whether the policies only report, so that the connections have passed.
+    pub is_reported: bool,
 }
 
 /// HTTP/1 requests of one client to one pod, which only the pod's node counts. Sums without requests for long disappear, and begin again
@@ -293,7 +295,7 @@ pub struct FlowEvent {
     pub at: String,
     /// Name of the node that observed it.
     pub node: String,
-    /// `opened`, `failed`, `closed`, `dropped`, `dns`, or `omitted`; or `sum` for all traffic of both sides in some time.
+    /// `opened`, `failed`, `closed`, `dropped`, `reported`, `dns`, or `omitted`; or `sum` for all traffic of both sides in some time.
     pub kind: String,
     /// The side that opened the connection, or asked.
     pub client: Peer,
@@ -359,6 +361,12 @@ impl FlowEvent {
     #[must_use]
     pub fn omission(at: String, omitted: u64) -> Self {
         Self { at, kind: "omitted".to_owned(), omitted, ..Self::default() }
+    }
+
+    /// Whether it is about a connection that has passed, although a reporting policy would have dropped it. It has the fields of a drop.
+    #[must_use]
+    pub fn is_reported(&self) -> bool {
+        self.kind == "reported"
     }
 
     /// Whether it is about a connection that was opened, or closed in the usual way.

@@ -55,6 +55,7 @@ pub(super) fn connection(record: &Event, direction: Direction) -> Option<PodConn
 pub(super) fn kind(record: &Event) -> FlowKind {
     match EventKind::from_number(record.kind) {
         Some(EventKind::Dropped) => FlowKind::Dropped,
+        Some(EventKind::Reported) => FlowKind::Reported,
         _ if record.is_failure() => FlowKind::Failure,
         _ => FlowKind::Connection,
     }
@@ -73,6 +74,7 @@ pub(super) fn flow_event(record: &Event, clocks: &Clocks, names: &Names) -> Opti
         EventKind::Failed => "failed",
         EventKind::Closed => "closed",
         EventKind::Dropped => "dropped",
+        EventKind::Reported => "reported",
     };
     let edge = &record.edge;
     let (client, server) = (IpAddr::from(edge.client), IpAddr::from(edge.server));

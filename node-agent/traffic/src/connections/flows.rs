@@ -26,6 +26,8 @@ pub(super) enum FlowKind {
     Failure,
     /// A packet was dropped.
     Dropped,
+    /// A policy would have dropped a connection.
+    Reported,
     /// A DNS query.
     Query,
 }

@@ -84,8 +84,10 @@ pub struct Refusal {
     pub rule: String,
 }
 
-/// Tells what has dropped a packet of the pod with an interface. Only protocols with ports have a connection.
-pub type PolicyNames = Box<dyn Fn(&PodAttachment, Direction, Option<PodConnection>) -> Refusal + Send + Sync>;
+/// Tells what has dropped a packet of the pod with an interface. Only protocols with ports have a connection. The last
+/// argument says whether it was only reported.
+pub type PolicyNames =
+    Box<dyn Fn(&PodAttachment, Direction, Option<PodConnection>, bool) -> Refusal + Send + Sync>;
 
 /// What is known of the requests to this node's pods. Times are those of the programs' clock.
 pub trait RequestSource: Send + Sync {

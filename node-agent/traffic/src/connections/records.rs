@@ -102,8 +102,12 @@ impl RecordConverter {
             && let Some(interface) = self.interface(record.ifindex).cloned()
         {
             let direction = events::direction(record, &interface.addresses);
-            Refusal { policies: event.policies, rule: event.rule } =
-                (self.shared.policies)(&interface, direction, events::connection(record, direction));
+            Refusal { policies: event.policies, rule: event.rule } = (self.shared.policies)(
+                &interface,
+                direction,
+                events::connection(record, direction),
+                event.is_reported(),
+            );
             direction.name().clone_into(&mut event.direction);
         }
         Some(event)

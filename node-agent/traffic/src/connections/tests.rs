@@ -160,7 +160,7 @@ fn start(dns: Option<SocketAddr>) -> (Arc<Maps>, Traffic) {
         is_watched: AtomicBool::default(),
         is_broken: AtomicBool::default(),
     });
-    let policies: PolicyNames = Box::new(|interface, direction, connection| Refusal {
+    let policies: PolicyNames = Box::new(|interface, direction, connection, _| Refusal {
         policies: vec![format!("shop/{}-{}", interface.ifindex, direction.name())],
         rule: connection.map(|connection| connection.pod.to_string()).unwrap_or_default(),
     });

@@ -13,8 +13,11 @@ pub(super) fn record(line: &[u8]) -> Option<LogRecord> {
     let Json::Object(mut fields) = serde_json::from_slice(line).ok()? else { return None };
     let time = fields.remove("at")?.as_str()?.parse::<Timestamp>().ok()?.as_nanosecond().try_into().ok()?;
     let kind = fields.get("kind")?.as_str()?.to_owned();
-    let severity =
-        if matches!(&*kind, "failed" | "dropped" | "omitted") { SEVERITIES.1 } else { SEVERITIES.0 };
+    let severity = if matches!(&*kind, "failed" | "dropped" | "reported" | "omitted") {
+        SEVERITIES.1
+    } else {
+        SEVERITIES.0
+    };
     let mut attributes = Vec::new();
     fields.into_iter().for_each(|(key, value)| flatten("skep", &key, value, &mut attributes));
     Some(LogRecord { time, severity, body: AnyValue { value: Some(Value::Text(kind)) }, attributes })

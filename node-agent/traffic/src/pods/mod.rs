@@ -59,6 +59,16 @@ pub fn prometheus(counters: &Counters) -> Exposition {
             family.sample(&labels, packets);
         }
     }
+    let help =
+        "Connections that reporting network policies would have dropped, by direction seen from the pod.";
+    let mut family = out.family("skep_pod_reported_connections_total", Kind::Counter, help);
+    for row in &rows {
+        for (inbound, connections) in
+            [true, false].into_iter().zip(row.reported).filter(|(_, count)| *count > 0)
+        {
+            family.sample(&[pod_labels(row), vec![("direction", direction(inbound))]].concat(), connections);
+        }
+    }
     // Uplinks have no label, so a node with several of them must not have a sample for each.
     let mut node_drops: BTreeMap<(&str, DropReason, bool), u64> = BTreeMap::new();
     for (ifindex, drops) in &counters.node_drops {
@@ -102,6 +112,7 @@ mod tests {
                 },
                 traffic: Traffic { rx_packets: 1, rx_bytes: 66, tx_packets: 2, tx_bytes: 132 },
                 drops: vec![drops],
+                reported: [0, 5],
             }],
             node_drops: vec![(0, Drops { reason: DropReason::NoBackend, packets: 4, ..drops }), (2, drops)],
         };
@@ -111,6 +122,7 @@ mod tests {
             r#"skep_pod_receive_bytes_total{namespace="default",pod="web\"0",uid="u1"} 66"#,
             r#"skep_pod_transmit_packets_total{namespace="default",pod="web\"0",uid="u1"} 2"#,
             r#"skep_pod_drop_packets_total{namespace="default",pod="web\"0",uid="u1",reason="no_masquerade_port",direction="transmit"} 3"#,
+            r#"skep_pod_reported_connections_total{namespace="default",pod="web\"0",uid="u1",direction="transmit"} 5"#,
             r#"skep_node_drop_packets_total{place="socket",reason="no_backend",direction="transmit"} 4"#,
             r#"skep_node_drop_packets_total{place="uplink",reason="no_masquerade_port",direction="transmit"} 3"#,
         ] {

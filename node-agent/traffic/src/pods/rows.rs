@@ -18,6 +18,8 @@ pub struct PodRow {
     pub traffic: Traffic,
     /// Dropped packets, by reason and whether they were to the pod.
     pub drops: BTreeMap<(DropReason, bool), u64>,
+    /// Connections to it and from it that reporting policies would have dropped.
+    pub reported: [u64; 2],
 }
 
 /// One row per pod, sorted by namespace, name and UID.
@@ -33,6 +35,7 @@ pub fn rows(counters: &Counters) -> Vec<PodRow> {
             ..PodRow::default()
         });
         row.traffic = row.traffic.plus(one.traffic);
+        row.reported = [0, 1].map(|side| row.reported[side] + one.reported[side]);
         for drops in &one.drops {
             *row.drops.entry((drops.reason, drops.inbound)).or_default() += drops.packets;
         }
@@ -57,12 +60,14 @@ mod tests {
             },
             traffic: Traffic { rx_packets: 1, rx_bytes: bytes, tx_packets: 2, tx_bytes: 2 * bytes },
             drops: vec![Drops { reason: DropReason::Malformed, inbound: false, packets: 1, bytes: 9 }],
+            reported: [1, 0],
         };
         let counters =
             Counters { pods: vec![on(3, "a", 10), on(4, "a", 5), on(5, "b", 1)], node_drops: vec![] };
         let rows = rows(&counters);
         assert_eq!(rows.len(), 2);
         assert_eq!(rows[0].traffic, Traffic { rx_packets: 2, rx_bytes: 15, tx_packets: 4, tx_bytes: 30 });
+        assert_eq!(rows[0].reported, [2, 0]);
         assert_eq!(rows[0].drops, BTreeMap::from([((DropReason::Malformed, false), 2)]));
         assert_eq!(rows[1].traffic.rx_bytes, 1);
     }

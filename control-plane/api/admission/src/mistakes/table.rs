@@ -109,11 +109,13 @@ pub(super) const ROWS: &[Row] = &[
     annotation("skep.dev/egress-domains", "NetworkPolicy", Values::Domains),
     annotation("skep.dev/endpoint-removal-timeout", "Pod", Values::Duration),
     annotation("skep.dev/http-metrics", "Pod", SWITCH),
+    annotation("skep.dev/report-only", "NetworkPolicy ClusterNetworkPolicy", SWITCH),
     annotation("skep.dev/request-metrics", "Pod Namespace", SWITCH),
     annotation("skep.dev/routes", "Pod", Values::Routes),
     annotation("skep.dev/service-translation", "Pod", Values::OneOf(&["packet", "socket"])),
     annotation("skep.dev/unreachable-nodes", "Service", Values::OneOf(&["keep"])),
     Row { map: Map::Label, key: "skep.dev/allow-any-source", kinds: "Namespace", values: SWITCH },
+    Row { map: Map::Label, key: "skep.dev/report-only", kinds: "Namespace", values: SWITCH },
 
     Row { map: Map::Label, ..own("gateway.skep.dev/gateway") },
     own("gateway.skep.dev/acme-directory"),

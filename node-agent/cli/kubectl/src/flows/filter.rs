@@ -57,7 +57,10 @@ pub(crate) struct Filter {
     /// Only dropped packets and connections that the dataplane refuses, with the reason.
     #[arg(long)]
     drops: bool,
-    /// Only DNS queries and their responses; together with --drops, both kinds of events.
+    /// Only connections that reporting network policies would have dropped.
+    #[arg(long)]
+    reported: bool,
+    /// Only DNS queries and their responses; together with --drops or --reported, those events, too.
     #[arg(long)]
     dns: bool,
     /// The pods, addresses and ports behind the Services. The node that drops a packet for a backend does not know its Service.
@@ -120,11 +123,13 @@ impl Filter {
 
     /// Whether an event is shown. Numbers of omitted events always are.
     pub(super) fn admits(&self, event: &FlowEvent) -> bool {
+        let has_all_kinds = !(self.drops || self.reported || self.dns);
         let is_selected = match event.kind.as_str() {
             "omitted" => return true,
-            "dropped" => self.drops || !self.dns,
-            "dns" => self.dns || !self.drops,
-            _ => !self.drops && !self.dns,
+            "dropped" => self.drops || has_all_kinds,
+            "reported" => self.reported || has_all_kinds && !self.failures,
+            "dns" => self.dns || has_all_kinds,
+            _ => has_all_kinds,
         };
         let sides = [&event.client, &event.server];
         let has_worked = event.is_success()
@@ -147,7 +152,7 @@ impl Filter {
     }
 
     fn is_drop_at_backend(&self, event: &FlowEvent) -> bool {
-        event.kind == "dropped"
+        (event.kind == "dropped" || event.is_reported())
             && event.service.is_none()
             && self.backends.contains(&(backend(&event.server), event.server_port))
     }

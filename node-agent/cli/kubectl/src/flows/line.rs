@@ -188,10 +188,12 @@ fn result(event: &FlowEvent) -> (String, &'static str) {
         "failed" if event.retransmitted > 0 || event.seconds >= 1.0 => ("no answer".to_owned(), RED),
         // The client has given up, or got an ICMP error.
         "failed" => ("failed".to_owned(), RED),
-        "dropped" => {
+        kind @ ("dropped" | "reported") => {
+            let (verb, color) =
+                if kind == "dropped" { ("dropped:", RED) } else { ("would be dropped:", YELLOW) };
             let place = event.place_of_drop().map(|place| format!("({place})")).unwrap_or_default();
-            let words = ["dropped:", &event.reason, &event.policies.join(", "), &place];
-            (Vec::from_iter(words.into_iter().filter(|word| !word.is_empty())).join(" "), RED)
+            let words = [verb, &event.reason, &event.policies.join(", "), &place];
+            (Vec::from_iter(words.into_iter().filter(|word| !word.is_empty())).join(" "), color)
         }
         "dns" => {
             let query = event.query.clone().unwrap_or_default();

@@ -117,7 +117,12 @@ impl Traffic {
             );
             let pair = pair(&event.client, &event.server, event.server_port, &event.protocol);
             let node = traffic.nodes.entry(event.node.clone()).or_default();
-            node.refusals.push(Refusal { pair, edge, policies: event.policies.clone() });
+            node.refusals.push(Refusal {
+                pair,
+                edge,
+                policies: event.policies.clone(),
+                is_reported: event.is_reported(),
+            });
         }
         for (node, failure) in &history.past.failures {
             traffic.nodes.entry(node.clone()).or_default().problem = Some(failure.message.trim().to_owned());

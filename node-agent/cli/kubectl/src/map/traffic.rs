@@ -166,14 +166,17 @@ pub(super) struct Refusal {
     pub(super) edge: Edge,
     /// Names of the policies.
     pub(super) policies: Vec<String>,
+    /// Whether they only report.
+    pub(super) is_reported: bool,
 }
 
 impl Refusal {
     fn of(report: &RefusalReport, namer: Namer<'_>, now: f64) -> Self {
-        let RefusalReport { client, server, port, protocol, policies, idle_seconds } = report.clone();
+        let RefusalReport { client, server, port, protocol, policies, idle_seconds, is_reported } =
+            report.clone();
         let pair = Pair::new(&client, &server, port, &protocol);
         let edge = Edge::new(&EdgeReport { client, server, port, ..EdgeReport::default() }, namer);
-        Refusal { pair, edge: Edge { changed: now - idle_seconds, ..edge }, policies }
+        Refusal { pair, edge: Edge { changed: now - idle_seconds, ..edge }, policies, is_reported }
     }
 }
 

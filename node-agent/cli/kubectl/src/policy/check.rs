@@ -143,7 +143,13 @@ fn without_pods(records: &Records, present: &Cluster, new: &Cluster) -> Vec<Stri
         // Only ClusterNetworkPolicies select their pods by the labels of namespaces.
         let namespaces =
             if cluster_policies.is_empty() { BTreeMap::new() } else { present.namespaces.clone() };
-        let alone = Verdicts::new(&Cluster { policies, cluster_policies, namespaces, ..Cluster::default() });
+        let alone = Verdicts::new(&Cluster {
+            policies,
+            cluster_policies,
+            namespaces,
+            enforces_all: true,
+            ..Cluster::default()
+        });
         !pods.iter().any(|pod| alone.applies_to(pod))
     };
     let namespaced = new.policies.iter().filter(|&policy| is_idle(vec![policy.clone()], Vec::new()));
@@ -237,7 +243,8 @@ impl Report {
                 }
             }
         }
-        let notes = records.notes().into_iter().chain(idle).chain(unknown.clone()).collect();
+        let reporting = after.reporting().map(|name| format!("{name} only reports, so it was left out."));
+        let notes = records.notes().into_iter().chain(idle).chain(reporting).chain(unknown.clone()).collect();
         Self {
             period: records.period(),
             checked: checked.len(),

@@ -9,7 +9,7 @@ use std::borrow::Cow;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use skep_abi::policy::{ANY_CLASS, rule_set, verdict};
+use skep_abi::policy::{ANY_CLASS, REPORTING, rule_set, verdict};
 use skep_abi::{Addr, PodPolicies, VerdictKey, limits};
 
 use crate::error::Error;
@@ -112,8 +112,12 @@ pub(crate) fn rule_sets(
     current: &BTreeMap<u32, PodPolicies>,
     desired: &BTreeMap<u32, PodPolicies>,
 ) -> BTreeMap<u32, PodPolicies> {
-    let known = |ifindex: u32| desired.get(&ifindex).or_else(|| current.get(&ifindex)).copied();
-    attached.into_iter().map(|ifindex| (ifindex, known(ifindex).unwrap_or(CLOSED))).collect()
+    let entries = attached.into_iter().flat_map(|ifindex| {
+        let known = if desired.contains_key(&ifindex) { desired } else { current };
+        let reporting = known.get_key_value(&(ifindex | REPORTING)).map(|(key, sets)| (*key, *sets));
+        [(ifindex, known.get(&ifindex).copied().unwrap_or(CLOSED))].into_iter().chain(reporting)
+    });
+    entries.collect()
 }
 
 /// The writes that update `current` to `desired`, with the rule sets of `pods` instead of its own.

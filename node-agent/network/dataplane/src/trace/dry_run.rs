@@ -209,11 +209,9 @@ impl DryRun {
         let map = self.ebpf.map_mut("DROPS").ok_or_else(|| missing("DROPS"))?;
         let mut drops: PerCpuHashMap<&mut MapData, Raw<DropKey>, Raw<DropCount>> =
             PerCpuHashMap::try_from(map).map_err(map_error("DROPS"))?;
-        let found = drops.keys().next().transpose().map_err(map_error("DROPS"))?;
-        if let Some(key) = found {
-            drops.remove(&key).map_err(map_error("DROPS"))?;
-        }
-        Ok(found.map(|key| key.0))
+        let keys = drops.keys().collect::<Result<Vec<_>, _>>().map_err(map_error("DROPS"))?;
+        keys.iter().try_for_each(|key| drops.remove(key)).map_err(map_error("DROPS"))?;
+        Ok(keys.into_iter().map(|key| key.0).find(|key| key.reason != DropKey::REPORTED))
     }
 }
 

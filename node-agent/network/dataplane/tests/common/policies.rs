@@ -70,6 +70,12 @@ impl Policies {
         self
     }
 
+    /// The rules that a pod would have with its reporting policies.
+    pub fn reporting(mut self, ifindex: u32, ingress: Option<&[Rule]>, egress: Option<&[Rule]>) -> Self {
+        self.0.pods.entry(ifindex).or_default().flags |= pod_flags::REPORTS;
+        self.pod(ifindex | skep_abi::policy::REPORTING, ingress, egress)
+    }
+
     /// Lets a pod send from any address.
     pub fn any_source(mut self, ifindex: u32) -> Self {
         self.0.pods.entry(ifindex).or_default().flags = pod_flags::ANY_SOURCE;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::thread;
 
 use serde_json::{Value, json};
+use skep_abi::policy::{REPORTING, pod_flags};
 use skep_abi::proto::{ICMP, ICMPV6, SCTP, TCP, UDP};
 use skep_dataplane::{PolicyRoom, PolicyTables};
 use skep_testing::Random;
@@ -13,6 +14,7 @@ use super::limits::{address, blocks, distinct, policy, ports};
 use super::model::Model;
 use super::replay::{replay, replay_in, with_a_class_for_each_entry};
 use super::{Connection, Direction, allowed, cluster_policy, labels, network_policy, port};
+use crate::REPORT_ONLY;
 use crate::{Cluster, Compiler, Labels, LocalPod, Party, Pod, Server, Verdicts, compile};
 
 /// Clusters by default, and with `SKEP_TEST_LONG`: then there are 100,000 states.
@@ -464,6 +466,79 @@ fn large_policies_of_a_neighbour_change_nothing_for_others() {
         }
     }
     assert!(refusals > 10 && tight > 5, "{refusals} {tight}");
+}
+
+/// Lets some policies and namespaces only report. Returns the cluster without these policies.
+fn choose_reporting(random: &mut Random, cluster: &mut Cluster) -> Cluster {
+    for labels in cluster.namespaces.values_mut() {
+        Arc::make_mut(labels).insert(REPORT_ONLY.into(), random.percent(25).to_string().into());
+    }
+    let mut enforced = Cluster { policies: Vec::new(), cluster_policies: Vec::new(), ..cluster.clone() };
+    for (all, kept) in [
+        (&mut cluster.policies, &mut enforced.policies),
+        (&mut cluster.cluster_policies, &mut enforced.cluster_policies),
+    ] {
+        for policy in all {
+            let (mut tree, own) = (policy.value(), random.pick(&["", "", "true", "false"]));
+            tree["metadata"]["annotations"] = json!({REPORT_ONLY: own});
+            *policy = Arc::new(skep_object::Object::from_value(tree, 1, &[]).unwrap());
+            let label = cluster.namespaces.get(&policy.meta().namespace).map(|labels| &*labels[REPORT_ONLY]);
+            let reports = own == "true" || own.is_empty() && label == Some("true");
+            kept.extend((!reports).then(|| policy.clone()));
+        }
+    }
+    enforced
+}
+
+fn is_reported(tables: &PolicyTables, connection: &Connection) -> bool {
+    let second = Connection { pod: connection.pod | REPORTING, ..*connection };
+    let reports = tables.pods[&connection.pod].flags & pod_flags::REPORTS != 0;
+    reports && allowed(tables, connection) && !allowed(tables, &second)
+}
+
+#[test]
+fn policies_report_what_they_would_drop_and_change_no_verdict() {
+    let (mut reported, mut refusals) = (0, 0);
+    for seed in seeds(80) {
+        let (mut random, mut cluster) = (Generator(Random::new(seed)), Cluster::default());
+        let (mut compiler, mut tables) = (Compiler::default(), PolicyTables::default());
+        let room = PolicyRoom { classes: 20, blocks: 12, verdicts: 1 + random.0.below(150_usize) };
+        for state in 0..STATES {
+            random.change(&mut cluster);
+            let enforced = choose_reporting(&mut random.0, &mut cluster);
+            let sample: Vec<Connection> = (0..30).filter_map(|_| random.connection(&cluster)).collect();
+            replay(&mut tables, &compiler.update(&cluster).steps, &sample[..sample.len().min(6)]);
+            let (now, later, verdicts) =
+                (Model::new(&enforced), Model::new(&cluster), Verdicts::new(&cluster));
+            let [with, without] = [&cluster, &enforced].map(|cluster| {
+                let mut compiler = Compiler::new(room);
+                refusals += compiler
+                    .update(cluster)
+                    .refused
+                    .iter()
+                    .filter(|one| one.message.contains("report nothing"))
+                    .count();
+                compiler
+            });
+            for connection in &sample {
+                let (passes, case) =
+                    (now.allows(connection), format!("seed {seed}, state {state}: {connection:?}"));
+                assert_eq!(allowed(&tables, connection), passes, "{case}");
+                assert_eq!(is_reported(&tables, connection), passes && !later.allows(connection), "{case}");
+                assert!(
+                    verdict(&verdicts, &cluster, connection).is_none_or(|found| found == passes),
+                    "{case}"
+                );
+                assert_eq!(
+                    allowed(with.tables(), connection),
+                    allowed(without.tables(), connection),
+                    "small maps, {case}"
+                );
+                reported += usize::from(is_reported(&tables, connection));
+            }
+        }
+    }
+    assert!(reported > 100 && refusals > 10, "{reported} {refusals}");
 }
 
 /// Otherwise the comparison would pass although it lacks a part of the API.

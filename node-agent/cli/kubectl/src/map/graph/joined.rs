@@ -70,6 +70,8 @@ pub(super) struct Joined<'a> {
     pub(super) idle: f64,
     /// The policies that refuse it.
     pub(super) policies: &'a [String],
+    /// Those that would, if they did not only report.
+    pub(super) reporting: &'a [String],
     /// Whether its failures are caused by who the client is, so that they say nothing about the server.
     is_refused: bool,
 }
@@ -77,7 +79,7 @@ pub(super) struct Joined<'a> {
 impl<'a> Joined<'a> {
     fn new(pair: &'a Pair, edge: &'a Edge, totals: Totals, now: f64) -> Self {
         let idle = if totals.open > 0.0 { 0.0 } else { now - edge.changed };
-        Joined { pair, edge, totals, idle, policies: &[], is_refused: false }
+        Joined { pair, edge, totals, idle, policies: &[], reporting: &[], is_refused: false }
     }
 
     /// Its figures as the server has them.
@@ -113,18 +115,20 @@ pub(super) fn edges(traffic: &Traffic, now: f64) -> Vec<Joined<'_>> {
 fn add_refusals<'a>(all: &mut Vec<Joined<'a>>, traffic: &'a Traffic, now: f64) {
     let refusals: HashMap<_, _> = (traffic.nodes.values().flat_map(|node| &node.refusals))
         .filter(|refusal| now - refusal.edge.changed <= REFUSED && !refusal.policies.is_empty())
-        .map(|refusal| (&refusal.pair, refusal))
+        .map(|refusal| ((&refusal.pair, refusal.is_reported), refusal))
         .collect();
     // A connection is counted when it has failed, which may take minutes, and UDP only through a Service.
-    let counted: HashSet<&Pair> = all.iter().map(|joined| joined.pair).collect();
-    let uncounted = refusals.values().copied().filter(|refusal| !counted.contains(&refusal.pair));
+    let mut counted: HashSet<&Pair> = all.iter().map(|joined| joined.pair).collect();
+    let uncounted = refusals.values().copied().filter(|refusal| counted.insert(&refusal.pair));
     all.extend(uncounted.map(|refusal| Joined::new(&refusal.pair, &refusal.edge, Totals::default(), now)));
 
     let server = |pair: &'a Pair| (&pair.server, pair.port, &pair.protocol);
     let connected = all.iter().filter(|joined| joined.totals.is_connected());
     let accepting: HashSet<_> = connected.map(|joined| server(joined.pair)).collect();
     for joined in all {
-        joined.policies = refusals.get(joined.pair).copied().map_or(&[], |refusal| &refusal.policies);
+        [joined.policies, joined.reporting] = [false, true].map(|is_reported| {
+            refusals.get(&(joined.pair, is_reported)).copied().map_or(&[][..], |refusal| &refusal.policies)
+        });
         // Nodes do not report the refusals of another CNI plugin. There it is one if the server accepts others, but never this client.
         let is_singled_out = !joined.totals.is_connected() && accepting.contains(&server(joined.pair));
         joined.is_refused = !joined.policies.is_empty() || is_singled_out;
@@ -186,7 +190,8 @@ fn add_routes<'a>(all: &mut Vec<Joined<'a>>, traffic: &'a Traffic, now: f64) {
     all.retain(|direct| {
         let Some(route) = busiest.get(direct.pair).map(|at| &mut routed[*at]) else { return true };
         route.totals.add(&Totals { work: Work::default(), ..direct.totals.clone() });
-        (route.policies, route.is_refused) = (direct.policies, direct.is_refused);
+        (route.policies, route.reporting, route.is_refused) =
+            (direct.policies, direct.reporting, direct.is_refused);
         false
     });
     all.append(&mut routed);

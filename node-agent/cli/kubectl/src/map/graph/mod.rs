@@ -83,6 +83,8 @@ struct Link {
     idle: f64,
     /// The network policies that refuse the client.
     policies: Vec<String>,
+    /// Those that would, if they did not only report.
+    reporting: Vec<String>,
     #[serde(flatten)]
     figures: Figures,
 }
@@ -169,6 +171,7 @@ struct LinkTotals<'a> {
     totals: Totals,
     ports: BTreeSet<(u16, &'a str)>,
     policies: BTreeSet<&'a String>,
+    reporting: BTreeSet<&'a String>,
     dns: bool,
     idle: f64,
 }
@@ -221,6 +224,7 @@ impl Graph {
                     totals: Totals::default(),
                     ports: BTreeSet::new(),
                     policies: BTreeSet::new(),
+                    reporting: BTreeSet::new(),
                     dns: true,
                     idle: joined.idle,
                 });
@@ -231,6 +235,7 @@ impl Graph {
                         .filter(|(port, protocol)| *port > 0 || *protocol == "ICMP"),
                 );
                 link.policies.extend(joined.policies.iter().filter(|_| index == 0));
+                link.reporting.extend(joined.reporting.iter().filter(|_| index == 0));
                 link.dns &= is_dns(&joined);
                 link.idle = link.idle.min(joined.idle);
             }
@@ -338,9 +343,10 @@ fn link_row(((from, to), link): ((&Vertex, &Vertex), LinkTotals<'_>)) -> Link {
         to: to.to_string(),
         ports: ports.chain(more).collect(),
         // A refused query is no routine.
-        dns: link.dns && link.policies.is_empty(),
+        dns: link.dns && link.policies.is_empty() && link.reporting.is_empty(),
         idle: link.idle,
         policies: link.policies.into_iter().cloned().collect(),
+        reporting: link.reporting.into_iter().cloned().collect(),
         figures: Figures::of(&link.totals),
     }
 }

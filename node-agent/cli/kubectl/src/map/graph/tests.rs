@@ -295,8 +295,19 @@ fn refusing(second: u32, idle_seconds: f64) -> TrafficReport {
     let EdgeReport { client, server, port, protocol, .. } = failing(0);
     let client = Peer { address: client.address, ..Peer::default() };
     let policies = vec!["shop/only-web".to_owned()];
-    let refusal = RefusalReport { client, server, port, protocol, policies, idle_seconds };
+    let refusal =
+        RefusalReport { client, server, port, protocol, policies, idle_seconds, is_reported: false };
     TrafficReport { refusals: vec![refusal], ..report(second, &[]) }
+}
+
+#[test]
+fn a_reporting_policy_is_no_refusal() {
+    let (mut cluster, mut report) = (Cluster::default(), refusing(0, 0.0));
+    report.refusals[0].is_reported = true;
+    cluster.add("b", Ok(&report), 0.0);
+    let graph = cluster.graph(0.0);
+    let link = link(&graph, "pods/client", API);
+    assert_eq!((&link["policies"], &link["reporting"]), (&json!([]), &json!(["shop/only-web"])));
 }
 
 #[test]

@@ -43,12 +43,15 @@ const fitting = (font, width) => (text) => textWidth(font, text) <= width;
  * @param {Link} link
  */
 function labelRows(link) {
-  if (link.policies.length === 0) {
+  const refusal = refusalOf(link);
+  // What fails now comes before what would.
+  if (!refusal || (link.policies.length === 0 && troubleRows(link).length > 0)) {
     return figureRows(link);
   }
-  const more = link.policies.length > 1 ? ` +${link.policies.length - 1}` : "";
-  const name = shortName(link.policies[0].split("/").at(-1) + more, [], 2, fitting("12px", LABEL_TEXT.width));
-  return ["refused by", ...name].map((text) => ({ text, style: "failing" }));
+  const { verb, policies, style } = refusal;
+  const more = policies.length > 1 ? ` +${policies.length - 1}` : "";
+  const name = shortName(policies[0].split("/").at(-1) + more, [], 2, fitting("12px", LABEL_TEXT.width));
+  return [verb, ...name].map((text) => ({ text, style }));
 }
 
 /**

@@ -52,7 +52,7 @@ function remarksText(figures) {
 }
 
 /** @param {Link} link */
-const problemsText = (link) => (link.policies.length > 0 ? `refused by ${link.policies.join(", ")}` : remarksText(link));
+const problemsText = (link) => [refusalText(link), link.policies.length > 0 ? "" : remarksText(link)].filter(Boolean).join(", ");
 
 /**
  * A part of a table in the details: a row of figures, and below it one for what is wrong.

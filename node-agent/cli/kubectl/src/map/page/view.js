@@ -9,7 +9,8 @@
  * @typedef {{opened: number, failed: number, retransmitted: number, retransmittedShare: number | null}} Connections
  * @typedef {Summary & Connections & {sentBytes: number, receivedBytes: number, open: number, connectSeconds: number | null,
  *   rttSeconds: number | null}} Figures
- * @typedef {Figures & {from: string, to: string, ports: string[], dns: boolean, idle: number, policies: string[]}} Link
+ * @typedef {Figures & {from: string, to: string, ports: string[], dns: boolean, idle: number, policies: string[],
+ *   reporting: string[]}} Link
  * @typedef {{id: string, kind: string, namespace: string, name: string, members: number, failing?: number,
  *   excluded?: string[]}} VertexRow
  * @typedef {{name: string, excluded: boolean, client: Figures | null, server: Figures | null}} Member
@@ -170,7 +171,27 @@ const allBytes = ({ sentBytes, receivedBytes }) => sentBytes + receivedBytes;
  * @param {Link} link
  */
 function troubleOf(link) {
-  return link.policies.length > 0 ? "failing" : (troubleRows(link)[0]?.style ?? "");
+  return link.policies.length > 0 ? "failing" : (troubleRows(link)[0]?.style ?? refusalOf(link)?.style ?? "");
+}
+
+/**
+ * The policies that refuse the connections of a link, or else those that would if they did not only report; `null` without any.
+ * @param {Link} link
+ */
+function refusalOf({ policies, reporting }) {
+  if (policies.length > 0) {
+    return { verb: "refused by", policies, style: "failing" };
+  }
+  return reporting.length > 0 ? { verb: "reported by", policies: reporting, style: "erring" } : null;
+}
+
+/**
+ * The same in words, or nothing.
+ * @param {Link} link
+ */
+function refusalText(link) {
+  const refusal = refusalOf(link);
+  return refusal ? `${refusal.verb} ${refusal.policies.join(", ")}` : "";
 }
 
 /**
@@ -238,7 +259,7 @@ function figureRows(link, count = LABEL_ROWS) {
  * @param {Link} link
  */
 function tooltipText(link) {
-  const refusal = link.policies.length > 0 ? `refused by ${link.policies.join(", ")}` : "";
+  const refusal = refusalText(link);
   const roundTrip = link.rttSeconds ? `round trip ${timeText(link.rttSeconds)}` : "";
   return [...figureRows(link, Infinity).map(({ text }) => text), refusal, roundTrip, link.ports.join(", ")].filter((line) => line !== "").join("\n");
 }
@@ -395,6 +416,7 @@ function mergedLink(links) {
     retransmittedShare: worst("retransmittedShare") || null,
     ports: union("ports"),
     policies: union("policies"),
+    reporting: union("reporting"),
     protocols: union("protocols").filter(Boolean),
     idle: Math.min(...links.map(({ idle }) => idle)),
   };
