@@ -127,6 +127,7 @@ pub(super) const STEPS: &[Step] = &[
     step(Figures, "bench-idle", "an idle cluster", in_cluster!("", "idle")),
     step(Figures, "bench-pods", "starts of pods", in_cluster!("", "pods")),
     step(Figures, "bench-observe", "the cost of counting requests", in_cluster!("", "observe --rounds 12")),
+    step(Figures, "bench-history", "a week of traffic", measure!("history")),
     step(Figures, "bench-budget", "servers under costly requests", in_cluster!(" --servers 3", "budget")),
     step(Figures, "bench-api", "comparison with kube-apiserver", measure!(r#"api --against "$kubernetes""#)).with(&["kubernetes"]),
     step(Figures, "bench-scale", "rollouts on thousands of nodes", measure!(r#"scale --long --against "$kubernetes""#))
