@@ -19,8 +19,9 @@ use crate::selection::PodSelectors;
 use crate::traffic::Traffic;
 use crate::{Cluster, LocalPod, NamedPort, Pod};
 
-/// Maximum number of pod interfaces with which a node reports. Each needs a second entry, and new pods must find room.
-pub(crate) const MAX_REPORTING: usize = skep_abi::limits::PODS as usize / 2 - 24;
+/// Policies report only on nodes with at most this many pod interfaces. Each needs two entries in `POD_POLICIES`, and new pods need room.
+pub(crate) const MAX_REPORTING: usize = 1000;
+const _: () = assert!(2 * MAX_REPORTING < skep_abi::limits::PODS as usize);
 
 /// The DNS names in the rules of this node's pods.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -40,7 +41,7 @@ pub(crate) struct Part<'a> {
     pub(crate) policy: &'a Policy,
     pub(crate) is_ingress: bool,
     pub(crate) rules: &'a [Rule],
-    /// Whether its policy only reports. Such a part has no substitute.
+    /// Whether its policy only reports. If such a part is refused, it is left out and not substituted.
     pub(crate) reports: bool,
     /// What is in force otherwise.
     pub(crate) substitute: Vec<Rule>,
@@ -231,10 +232,11 @@ impl<'a> Node<'a> {
         let mut policies = PoliciesOfPods::new();
         for local in &self.cluster.local {
             let Some(first) = self.subject_of(local) else { continue };
-            let [enforced, all] =
-                [false, true].map(|with_reports| [first, first + 1].map(|one| of_subject(one, with_reports)));
-            policies.extend((all != enforced).then_some((local.ifindex | REPORTING, all)));
-            policies.insert(local.ifindex, enforced);
+            let both = [first, first + 1];
+            policies.insert(local.ifindex, both.map(|one| of_subject(one, false)));
+            if both.iter().flat_map(|one| &self.subjects[*one].parts).any(|part| self.parts[*part].reports) {
+                policies.insert(local.ifindex | REPORTING, both.map(|one| of_subject(one, true)));
+            }
         }
         policies
     }
