@@ -86,6 +86,8 @@ fn values_kinds_and_templates_are_checked() {
         ),
         ("NetworkPolicy", with("skep.dev/egress-domains", "a.example:443,\n *.example.org"), ""),
         ("NetworkPolicy", with("skep.dev/egress-domains", "https://a.example"), "must be a list"),
+        ("NetworkPolicy", with("skep.dev/report-only", "yes"), "must be true or false"),
+        ("Namespace", with("skep.dev/report-only", "true"), "move it to the labels"),
         ("Pod", with("skep.dev/endpoint-removal-timeout", "0"), ""),
         ("Pod", with("skep.dev/endpoint-removal-timeout", "5"), "must be a duration"),
         ("Pod", with("skep.dev/routes", "/a/{b} /c/*,/d"), ""),

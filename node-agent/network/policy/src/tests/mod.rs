@@ -8,6 +8,7 @@ mod model;
 mod netpol;
 mod random;
 mod replay;
+mod reports;
 
 use std::net::IpAddr;
 use std::sync::Arc;
