@@ -281,7 +281,7 @@ fn end_while_containerd_is_down(cluster: &TestCluster) -> Result<()> {
         let containers = kernel::subdirectories(&state.join("io.containerd.grpc.v1.cri/containers"));
         containers.iter().filter(|container| container.join("skep-exit").exists()).count() == 2
     })?;
-    // A bundle for which no shim was started any more.
+    // What containerd leaves if it is killed after it has made a bundle, but before it starts the shim.
     let bundles = state.join("io.containerd.runtime.v2.task/k8s.io");
     let other = kernel::subdirectories(&bundles).pop().context("no bundle")?;
     fs::create_dir_all(bundles.join("unused/rootfs"))?;

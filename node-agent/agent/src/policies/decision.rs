@@ -24,8 +24,8 @@ pub(crate) enum Decision {
 }
 
 impl Policies {
-    /// The policies that decide about a connection of the pod with this interface, according to the API. `with_reports`, those that only
-    /// report decide, too.
+    /// The policies that decide about a connection of the pod with this interface, according to the API. With `with_reports`, reporting
+    /// policies count as enforced.
     ///
     /// # Errors
     /// When the policies or the pod are not known, with the reason.

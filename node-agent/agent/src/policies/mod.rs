@@ -60,7 +60,7 @@ struct Shared {
     enforced: watch::Sender<Enforced>,
     /// For Events of policies for which the node has no room.
     events: Option<Recorder>,
-    /// Those for drops, and those for reports.
+    /// Recent answers: first about dropped packets, then about reported ones.
     refusals: Mutex<[refusals::Recent; 2]>,
 }
 

@@ -35,7 +35,7 @@ pub struct Refused {
 pub(crate) type Refusals = BTreeMap<(Arc<Origin>, [bool; 2]), Limit>;
 
 impl Part<'_> {
-    /// Its key in [`Refusals`]. A policy that is enforced from now on has another claim to room.
+    /// Its key in [`Refusals`]. A policy that was refused while it only reported is tried again once it is enforced.
     fn key(&self) -> (Arc<Origin>, [bool; 2]) {
         (self.policy.origin.clone(), [self.is_ingress, self.reports])
     }
