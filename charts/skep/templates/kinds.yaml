@@ -1,7 +1,7 @@
 {{- /* A server of Skep has these kinds built in, from the same schemas. Of several releases, the first one owns the definitions. */ -}}
 {{- if not (.Capabilities.APIVersions.Has "network.skep.dev/v1/PodPeer") }}
-{{- range $kind := list "AddressPool" "BGPPeer" }}
-{{- $name := printf "%ss.network.skep.dev" (lower $kind) }}
+{{- range $kind, $plural := dict "AddressPool" "addresspools" "BGPPeer" "bgppeers" "EgressPolicy" "egresspolicies" "NodePolicy" "nodepolicies" }}
+{{- $name := printf "%s.network.skep.dev" $plural }}
 {{- $existing := lookup "apiextensions.k8s.io/v1" "CustomResourceDefinition" "" $name }}
 {{- $owner := dig "metadata" "annotations" dict $existing }}
 {{- $isOwn := and (eq (get $owner "meta.helm.sh/release-name") $.Release.Name) (eq (get $owner "meta.helm.sh/release-namespace") $.Release.Namespace) }}
@@ -16,7 +16,7 @@ metadata:
 spec:
   group: network.skep.dev
   scope: Cluster
-  names: {kind: {{ $kind }}, plural: {{ lower $kind }}s}
+  names: {kind: {{ $kind }}, plural: {{ $plural }} }
   versions:
   - name: v1
     served: true

@@ -37,7 +37,7 @@ rules:
   resources: [clusternetworkpolicies]
   verbs: [list, watch]
 - apiGroups: [network.skep.dev]
-  resources: [podpeers]
+  resources: [egresspolicies, nodepolicies, podpeers]
   verbs: [list, watch]
 # The addresses that nodes announce, and the routers to which they do.
 - apiGroups: [network.skep.dev]

@@ -13,7 +13,9 @@ pub struct Config {
     /// The node's own IPv4 address, network byte order; zero without one.
     pub node_addr: u32,
     /// Unused.
-    pub reserved: [u32; 2],
+    pub reserved: u32,
+    /// Bits of [`features`].
+    pub features: u32,
     /// Lowest port or ICMP identifier for SNAT, machine order.
     pub snat_port_min: u16,
     /// Highest port for SNAT, inclusive, machine order.
@@ -89,6 +91,18 @@ pub mod flags {
     pub const ENCRYPTED: u32 = 32_768;
     /// The bits with [`super::Config::tunnel_port`].
     pub const TUNNEL_PORT: u32 = 0xffff << 16;
+}
+
+/// Bits of [`Config::features`]. Version 0.4 keeps a length in the lowest byte.
+pub mod features {
+    /// `EGRESS_RULES` has entries.
+    pub const EGRESS_RULES: u32 = 1 << 8;
+    /// `EGRESS_ADDRESSES` has entries.
+    pub const EGRESS_ADDRESSES: u32 = 1 << 9;
+    /// `POD_POLICIES` has the entries for the node itself ([`crate::policy::node`]).
+    pub const NODE_POLICIES: u32 = 1 << 10;
+    /// All of them.
+    pub const ALL: u32 = EGRESS_RULES | EGRESS_ADDRESSES | NODE_POLICIES;
 }
 
 /// Value of `UPLINKS`, whose key is the index of an interface to networks outside the cluster. Packets on interfaces

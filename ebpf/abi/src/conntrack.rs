@@ -30,12 +30,14 @@ pub enum CtKind {
     Stack = 8,
     /// In `FRAGMENTS`: the first fragment has arrived, so that later ones are not held.
     FirstFragment = 9,
-    /// Answers to a UDP socket of the node that sends from the address and port of a front end. They must not get DNAT.
+    /// Answers to datagrams of the node itself that a front end would take, or that its policies would drop.
     Own = 10,
     /// In `FRAGMENTS`: the egress policies of a pod have allowed the first fragment.
     AllowedFragment = 11,
     /// In `FRAGMENTS`: the first fragment has gone to another node without encryption.
     PlainFragment = 12,
+    /// In `FRAGMENTS`: the first fragment was a reply, to a pod that has an egress address or from such a pod.
+    ReplyFragment = 13,
 }
 
 /// Key of `CONNTRACK`: the packet before translation.

@@ -20,6 +20,7 @@ pub mod config;
 pub mod conntrack;
 pub mod dsr;
 pub mod edge;
+pub mod egress;
 pub mod followed;
 pub mod fragment;
 pub mod http;
@@ -48,6 +49,7 @@ pub use addr::{Addr, Ipv4Net, Ipv6Net};
 pub use config::{Config, Meta, Tunnel, Uplink};
 pub use conntrack::{CtEntry, CtKey, CtKind};
 pub use edge::{Edge, EdgeKey, Event, EventKind};
+pub use egress::{EgressAddress, EgressKey, EgressLink};
 pub use fragment::HeldFragment;
 pub use pod::{DropCount, DropKey, DropReason, LocalEndpoint, PodRecord, Traffic};
 pub use policy::{Flow, FlowKey, KeptFlow, PodPolicies, PolicyState, VerdictKey};
@@ -175,6 +177,11 @@ plain! {
     HeldFragment = 9272,
     PoolAddress = 16,
     Sighting = 28,
+    EgressKey = 20,
+    EgressLink = 12,
+    EgressAddress = 64,
+    egress::Header = 14,
+    egress::Message = 16,
     Remote = 40,
     remote::Substitutes = 64,
     pool::Mark = 16,

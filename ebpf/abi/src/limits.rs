@@ -62,6 +62,12 @@ pub const NO_SNAT: u32 = 256;
 pub const ENCRYPTED_NODES: u32 = 262_144;
 /// `POOL_ADDRESSES`: addresses of load balancers and of the API servers.
 pub const POOL_ADDRESSES: u32 = 16_384;
+/// `EGRESS_RULES`: (pod, destination network). Only its entries need memory.
+pub const EGRESS_RULES: u32 = 262_144;
+/// `EGRESS_ADDRESSES` and `EGRESS_MARKS`.
+pub const EGRESS_ADDRESSES: u32 = 256;
+/// `EGRESS_NODES`: pod CIDRs of other nodes. Only its entries need memory.
+pub const EGRESS_NODES: u32 = 65_536;
 /// `SIGHTINGS`: bytes of the ring buffer, for about 6,500 records.
 pub const SIGHTINGS: u32 = 1 << 18;
 /// `REMOTES`: pod CIDRs and addresses of other machines, or single endpoints beside another CNI plugin.

@@ -114,11 +114,15 @@ pub enum DropReason {
     Unencrypted = 12,
     /// It needs SNAT, but its protocol has no ports.
     NoPorts = 13,
+    /// An EgressPolicy applies to it, but has no address that it could get.
+    NoEgressAddress = 14,
+    /// No node is known to hold its egress address.
+    NoEgressHolder = 15,
 }
 
 impl DropReason {
     /// All reasons, ordered by number.
-    pub const ALL: [Self; 13] = [
+    pub const ALL: [Self; 15] = [
         Self::NoBackend,
         Self::NoPort,
         Self::Malformed,
@@ -132,6 +136,8 @@ impl DropReason {
         Self::TunnelSender,
         Self::Unencrypted,
         Self::NoPorts,
+        Self::NoEgressAddress,
+        Self::NoEgressHolder,
     ];
 
     /// The reason with this number in a [`DropKey`].
@@ -151,6 +157,8 @@ impl DropReason {
             11 => Some(Self::TunnelSender),
             12 => Some(Self::Unencrypted),
             13 => Some(Self::NoPorts),
+            14 => Some(Self::NoEgressAddress),
+            15 => Some(Self::NoEgressHolder),
             _ => None,
         }
     }
@@ -171,6 +179,8 @@ impl DropReason {
             Self::TunnelSender => "tunnel_sender",
             Self::Unencrypted => "unencrypted",
             Self::NoPorts => "no_ports",
+            Self::NoEgressAddress => "no_egress_address",
+            Self::NoEgressHolder => "no_egress_holder",
         }
     }
 }

@@ -14,6 +14,14 @@ use crate::{Addr, Owner, proto};
 /// enforced, too. A connection that they deny passes, and is reported. No interface's index has this bit.
 pub const REPORTING: u32 = 1 << 31;
 
+/// Keys of `POD_POLICIES` whose rules for ingress apply to the node itself. No interface has such an index.
+pub mod node {
+    /// For connections from outside the cluster to the node's own ports. This is the lower key.
+    pub const HOST: u32 = super::REPORTING - 2;
+    /// For those to the front ends of Services and to host ports.
+    pub const SERVICES: u32 = super::REPORTING - 1;
+}
+
 /// Value of `POD_POLICIES`, whose key is the index of the host's side of a pod's veth pair: the pod's rule sets.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -74,6 +74,10 @@ pub mod flags {
     /// Consistent hashing: a hash of the client selects the slot, not a random number. The slots are a Maglev table, in
     /// which each backend is listed many times.
     pub const CONSISTENT: u32 = 8;
+    /// It leads to one pod or server instead of a Service, so it is no NodePort.
+    pub const HOST_PORT: u32 = 16;
+    /// It is the address of the API servers, which the policies of a node leave open.
+    pub const API: u32 = 32;
 }
 
 /// Where a client is, for traffic policies.
@@ -198,8 +202,16 @@ impl Affinity {
 pub struct NodeAddr {
     /// Index of its interface.
     pub ifindex: u32,
-    /// Always zero.
-    pub reserved: u32,
+    /// 1 if NodePorts are not served at it.
+    pub hides_node_ports: u32,
+}
+
+impl NodeAddr {
+    /// Whether it serves a front end on all addresses of the node.
+    #[inline(always)]
+    pub const fn serves(&self, front_end: &Service) -> bool {
+        self.hides_node_ports == 0 || front_end.flags & flags::HOST_PORT != 0
+    }
 }
 
 /// The data of a key of `RANGES`: a source range of a Service. The prefix length includes the 32 bits of the number.

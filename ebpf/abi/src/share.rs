@@ -33,7 +33,8 @@ impl Shared {
     }
 }
 
-/// Whose share an entry uses: a pod's, a Service port's for its external clients, or the node's.
+/// Whose share an entry uses: a pod's, a Service port's for its external clients, or the node's. Pods of other nodes that use an
+/// egress address of this one have theirs among those of Service ports.
 ///
 /// Entries have room for 16 bits. So two pods have one share if their interfaces' indexes are a multiple of 32,767 apart, and so have
 /// two in 32,768 Service ports.
@@ -58,7 +59,13 @@ impl Owner {
         Self(id as u16 | Self::SERVICE)
     }
 
-    /// Whether it is a pod.
+    /// The pod of another node with this address. Those of one node differ.
+    #[inline(always)]
+    pub const fn remote_pod(addr: &crate::Addr) -> Self {
+        Self::service(u32::from_be(addr.words[3]) ^ u32::from_be(addr.words[1]).wrapping_mul(0x0101))
+    }
+
+    /// Whether it is a pod of this node.
     pub const fn is_pod(self) -> bool {
         self.0 != 0 && self.0 < Self::SERVICE
     }

@@ -59,7 +59,7 @@ pub(crate) fn is_node_addr(addr: &Addr) -> bool {
 
 /// Whether a Node object has this address, so that all nodes know it.
 #[inline(always)]
-fn is_listed_node(addr: &Addr) -> bool {
+pub(crate) fn is_listed_node(addr: &Addr) -> bool {
     // SAFETY: the value is not read.
     unsafe { NODES.get(addr) }.is_some()
 }
@@ -151,6 +151,27 @@ fn front_end_at(addr: &Addr, port: u16, protocol: u8) -> Option<&'static Service
     found
 }
 
+/// Returns 1 if an address of the node does not serve a front end on all its addresses, else 0.
+#[inline(never)]
+fn is_hidden(front_end: &Service, addr: &Addr) -> u32 {
+    // SAFETY: as in `front_end_at`.
+    u32::from(unsafe { NODE_ADDRS.get(addr) }.is_some_and(|own| !own.serves(front_end)))
+}
+
+/// The front end that takes the connections of external clients to an address.
+#[inline(always)]
+pub(crate) fn served_front_end(addr: &Addr, port: u16, protocol: u8) -> Option<&'static Service> {
+    let key = ServiceKey::new(*addr, port, protocol);
+    // SAFETY: as in `front_end_at`.
+    unsafe {
+        // Without a port, this may be the entry that only says that the address has front ends.
+        SERVICES.get(&key).filter(|_| port != 0).or_else(|| {
+            let own = NODE_ADDRS.get(addr)?;
+            SERVICES.get(node_port_key(key)).filter(|front_end| port != 0 && own.serves(front_end))
+        })
+    }
+}
+
 /// Selects a backend for a new connection to an address. `port` is in network byte order. Unless [`remote::admits`] the backend, call
 /// [`replace_excluded`] next: one function would need too much stack.
 #[inline(always)]
@@ -165,6 +186,9 @@ pub(crate) fn select_backend(addr: &Addr, port: u16, protocol: u8, client: &impl
         key = node_port_key(key);
         // SAFETY: as above.
         found = unsafe { SERVICES.get(&key) };
+        if found.is_some_and(|service| is_hidden(service, addr) != 0) {
+            return Selection::NotAService;
+        }
     }
     if found.is_some() && !client.has_service_at(addr) {
         return Selection::NotAService;

@@ -164,7 +164,7 @@ fn by_route<F: Family>(ctx: &TcContext, packet: &Packet, route: &Entry) -> i32 {
 /// Sends a packet to the interface of its destination. The next hop is given because a lookup makes kernels before 6.18 leak the
 /// metadata of each packet that has come through VXLAN.
 #[inline(never)]
-fn to_pod_interface(ctx: &TcContext, packet: &Packet, ifindex: u32) -> i32 {
+pub(crate) fn to_pod_interface(ctx: &TcContext, packet: &Packet, ifindex: u32) -> i32 {
     to_interface(ctx, packet, ifindex, Some(&NextHop::at(&packet.tuple.dst)))
 }
 

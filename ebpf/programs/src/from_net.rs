@@ -13,12 +13,12 @@ use crate::ipv4::V4;
 use crate::ipv6::V6;
 use crate::maps::{CONNTRACK, config};
 use crate::marks::Mark;
-use crate::packet::{Packed, Packet};
+use crate::packet::{Packed, Packet, source_flags};
 use crate::reject::reject;
 use crate::skb::{self, DROP, NEXT};
 use crate::{
-    conntrack, direct_return, dnat, drops, encryption, forward, pool, record, reorder, shared_port, shares,
-    snat, stack, tunnel,
+    conntrack, direct_return, dnat, drops, egress, egress_link, encryption, forward, node_policy, pool,
+    record, reorder, shared_port, shares, snat, stack, tunnel,
 };
 
 /// Ingress of an uplink.
@@ -39,6 +39,9 @@ fn skep_from_net(ctx: TcContext) -> i32 {
         if verdict != NEXT {
             return verdict;
         }
+    }
+    if node_policy::are_on(config) && node_policy::from_net(&ctx, config, uplink) == DROP {
+        return DROP;
     }
     match ctx.skb.protocol() {
         V4::ETHERTYPE => from_net::<V4>(&ctx, config, uplink),
@@ -72,6 +75,9 @@ fn from_net<F: Family>(ctx: &TcContext, config: &Config, uplink: &Uplink) -> i32
         if verdict != NEXT {
             return verdict;
         }
+    }
+    if translated.is_ok() && egress_link::is_on(config) {
+        egress::mark_reply::<F>(ctx, config, packet);
     }
     match translated {
         Ok(()) => match forward::from_outside::<F>(ctx, config, packet) {
@@ -161,6 +167,7 @@ fn nat<F: Family>(
     packet: &mut Packet,
 ) -> Result<(), DropReason> {
     if snat::unsnat_reply::<F>(ctx, config, packet).unpack()? != 0 {
+        packet.source_flags = source_flags::UNSNATTED;
         return Ok(());
     }
     if config.flags & flags::PER_PACKET_SERVICES == 0 || tunnel::is_receiver::<F>(config, uplink, packet) {

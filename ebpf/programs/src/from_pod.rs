@@ -4,22 +4,24 @@
 
 use aya_ebpf::macros::classifier;
 use aya_ebpf::programs::TcContext;
+use skep_abi::config::{features, flags};
 use skep_abi::neighbor::ETH_P_ARP_BE;
 use skep_abi::packet::{ETH_LEN, is_vlan};
 use skep_abi::pod::{DIR_TX, endpoint_flags};
 use skep_abi::policy::Opener;
-use skep_abi::{Config, DropReason, config::flags, proto};
+use skep_abi::{Config, DropReason, proto};
 
 use crate::family::Family;
 use crate::ipv4::V4;
 use crate::ipv6::V6;
 use crate::maps::{ENDPOINTS, config};
+use crate::marks::Mark;
 use crate::packet::{Packed, Packet, source_flags};
 use crate::reject::reject;
 use crate::skb::{DROP, NEXT};
 use crate::{
-    balance, count, datagrams, dnat, drops, edge, forward, gateway, policy, record, reorder, shared_port,
-    skb, snat, to_pod, tunnel,
+    balance, count, datagrams, dnat, drops, edge, egress, egress_link, forward, gateway, node_policy, policy,
+    record, reorder, shared_port, skb, snat, to_pod, tunnel,
 };
 
 /// Ingress of the host's side of a pod's veth pair.
@@ -29,6 +31,10 @@ fn skep_from_pod(ctx: TcContext) -> i32 {
     count::sent(ifindex, skb::len(&ctx));
     record!(&ctx, "from_pod: interface {} {} bytes", ifindex, skb::len(&ctx));
     let Some(config) = config() else { return NEXT };
+    if egress_link::is_on(config) {
+        // A pod with `CAP_NET_ADMIN` can set the mark of an egress address.
+        Mark::remove(&ctx);
+    }
     match ctx.skb.protocol() {
         V4::ETHERTYPE => from_pod::<V4>(&ctx, config, ifindex),
         V6::ETHERTYPE => from_pod::<V6>(&ctx, config, ifindex),
@@ -63,7 +69,8 @@ fn from_pod<F: Family>(ctx: &TcContext, config: &Config, ifindex: u32) -> i32 {
         Ok(verdict) => verdict,
         Err(reason) => {
             let verdict = drops::packet(ctx, ifindex, DIR_TX, reason);
-            if reason == DropReason::NoBackend { reject::<F>(ctx, ETH_LEN) } else { verdict }
+            let is_refused = matches!(reason, DropReason::NoBackend | DropReason::NoEgressAddress);
+            if is_refused { reject::<F>(ctx, ETH_LEN) } else { verdict }
         }
     }
 }
@@ -89,6 +96,9 @@ fn deliver<F: Family>(
     if tunnel::is_entered_by::<F>(ctx, config, packet) {
         return Err(DropReason::TunnelSender);
     }
+    if node_policy::are_on(config) && node_policy::from_pod::<F>(ctx, config, packet) == DROP {
+        return Ok(DROP);
+    }
     let dst = &packet.tuple.dst;
     // SAFETY: BPF_F_NO_PREALLOC: an element is freed only after a grace period.
     let endpoint = if F::is_pod(config, dst) { unsafe { ENDPOINTS.get(dst) } } else { None };
@@ -104,6 +114,12 @@ fn deliver<F: Family>(
     }
     datagrams::count::<F>(ctx, packet, Opener::Pod);
     let Some(endpoint) = endpoint else {
+        if config.features & features::EGRESS_RULES != 0 && !F::is_pod(config, &packet.tuple.dst) {
+            let verdict = egress::from_pod::<F>(ctx, packet).unpack()?;
+            if verdict != 0 {
+                return Ok(verdict as i32);
+            }
+        }
         return Ok(forward::from_pod::<F>(ctx, config, packet));
     };
     if has_dnat && packet.tuple.dst.is(&packet.tuple.src) {

@@ -21,7 +21,7 @@ use crate::ipv6::V6;
 use crate::maps::{ENDPOINTS, config, uplink};
 use crate::packet::{End, Packet};
 use crate::route::Route;
-use crate::{dnat, encrypted, ports, rewrite, skb, snat};
+use crate::{dnat, encrypted, node_policy, ports, rewrite, skb, snat};
 
 /// Data about a frame besides its [`Packet`]. Both are in maps: the verifier does not track values in maps, so it
 /// checks a function that reads them once, and not for every state of its callers.
@@ -115,7 +115,8 @@ fn set_destination(ctx: &XdpContext, config: &Config, frame: &mut FrameContext, 
         && snat::find_source(packet, now) != 0;
     frame.is_reply = u8::from(is_reply);
     if frame.is_reply == 0 {
-        if frame.is_external == 0 || dnat::asks_again(packet) != 0 {
+        let needs_check = node_policy::are_on(config) && node_policy::is_open(packet) == 0;
+        if frame.is_external == 0 || needs_check || dnat::asks_again(packet) != 0 {
             return 0;
         }
         let found =

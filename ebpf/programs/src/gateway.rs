@@ -12,7 +12,7 @@ use crate::route::Route;
 use crate::skb::{self, DROP, NEXT};
 
 /// 169.254.1.1.
-const GATEWAY: u32 = u32::from_ne_bytes([169, 254, 1, 1]);
+pub(crate) const GATEWAY: u32 = u32::from_ne_bytes([169, 254, 1, 1]);
 /// fe80::1.
 const GATEWAY6: Addr = Addr { words: [0xfe80_0000_u32.to_be(), 0, 0, 1_u32.to_be()] };
 

@@ -10,9 +10,9 @@ use aya_ebpf::macros::map;
 use aya_ebpf::maps::{Array, HashMap, LpmTrie, LruHashMap, PerCpuArray, PerCpuHashMap, RingBuf};
 use skep_abi::{
     Account, Addr, Affinity, AffinityKey, Allowance, Backend, Config, CtEntry, CtKey, DropCount, DropKey,
-    Edge, EdgeKey, Flow, FlowKey, HeldFragment, KeptFlow, LocalEndpoint, Meta, NodeAddr, PodPolicies,
-    PodRecord, PolicyState, PoolAddress, Range, Remote, Service, ServiceKey, SlotKey, SocketKey, SocketPeer,
-    Stream, Traffic, Tunnel, Uplink, Usage, VerdictKey, limits,
+    Edge, EdgeKey, EgressAddress, EgressKey, EgressLink, Flow, FlowKey, HeldFragment, KeptFlow,
+    LocalEndpoint, Meta, NodeAddr, PodPolicies, PodRecord, PolicyState, PoolAddress, Range, Remote, Service,
+    ServiceKey, SlotKey, SocketKey, SocketPeer, Stream, Traffic, Tunnel, Uplink, Usage, VerdictKey, limits,
 };
 
 use skep_abi::capture::Capture;
@@ -226,6 +226,29 @@ pub(crate) static POOL_ADDRESSES: HashMap<Addr, PoolAddress> =
 /// agent's next question.
 #[map]
 pub(crate) static SIGHTINGS: RingBuf = RingBuf::with_byte_size(limits::SIGHTINGS, 0);
+
+/// What EgressPolicies say about each destination of each pod: a value of [`skep_abi::egress::target`], or the ID of an address. Only
+/// administrators' policies fill this map and the next two. A pod whose entries do not fit is refused all destinations.
+#[map]
+pub(crate) static EGRESS_RULES: LpmTrie<EgressKey, u32> = LpmTrie::with_max_entries(limits::EGRESS_RULES, 0);
+
+/// The egress addresses by their IDs, with their holders. A miss drops the packet.
+#[map]
+pub(crate) static EGRESS_ADDRESSES: HashMap<u32, EgressAddress> =
+    HashMap::with_max_entries(limits::EGRESS_ADDRESSES, BPF_F_NO_PREALLOC);
+
+/// The same addresses by their marks.
+#[map]
+pub(crate) static EGRESS_MARKS: HashMap<u32, Addr> =
+    HashMap::with_max_entries(limits::EGRESS_ADDRESSES, BPF_F_NO_PREALLOC);
+
+/// The endpoint of the node with each pod CIDR, while there are egress addresses. A miss drops the reply.
+#[map]
+pub(crate) static EGRESS_NODES: LpmTrie<Addr, u32> = LpmTrie::with_max_entries(limits::EGRESS_NODES, 0);
+
+/// The interface to those endpoints.
+#[map]
+pub(crate) static EGRESS_LINK: Array<EgressLink> = Array::with_max_entries(1, 0);
 
 /// The address ranges of other machines, from Nodes or endpoints. A range without an entry is never excluded.
 #[map]

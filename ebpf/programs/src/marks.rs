@@ -2,6 +2,8 @@
 //! pair, as between the nodes of a cluster on one machine, the next node would get them.
 
 use aya_ebpf::programs::TcContext;
+use skep_abi::egress::FIRST_MARK;
+use skep_abi::limits;
 
 /// What has happened to a packet.
 #[derive(Clone, Copy)]
@@ -15,16 +17,29 @@ pub(crate) enum Mark {
     Encapsulated = 0x5302,
     /// It has come through the tunnel, and [`crate::encryption::receive`] has passed it to an uplink.
     Decrypted = 0x5303,
+    /// It has come to an egress address, and is for a pod of another node.
+    ForRemotePod = 0x5304,
+    /// It is the reply of a pod with an egress address to a client outside the cluster, and must not get SNAT.
+    Reply = 0x5305,
+}
+
+/// The mark after those of egress addresses ([`skep_abi::EgressAddress::mark`]).
+const END: u32 = FIRST_MARK + limits::EGRESS_ADDRESSES;
+
+/// Whether an index is the mark of an egress address.
+#[inline(always)]
+pub(crate) fn is_of_address(index: u32) -> bool {
+    (FIRST_MARK..END).contains(&index)
 }
 
 #[inline(always)]
-fn index(ctx: &TcContext) -> u32 {
+pub(crate) fn index(ctx: &TcContext) -> u32 {
     // SAFETY: the context is valid for the program's run.
     unsafe { (*ctx.skb.skb).tc_index }
 }
 
 #[inline(always)]
-fn set_index(ctx: &TcContext, index: u32) {
+pub(crate) fn set_index(ctx: &TcContext, index: u32) {
     // SAFETY: as above.
     unsafe { (*ctx.skb.skb).tc_index = index };
 }
@@ -43,7 +58,7 @@ impl Mark {
     /// Removes any mark, but not an index that a filter of the host has set.
     #[inline(always)]
     pub(crate) fn remove(ctx: &TcContext) {
-        if (Self::Translated as u32..=Self::Decrypted as u32).contains(&index(ctx)) {
+        if (Self::Translated as u32..END).contains(&index(ctx)) {
             set_index(ctx, 0);
         }
     }

@@ -55,8 +55,9 @@ pub(crate) fn track(packet: &mut Packet) {
     }
 }
 
+/// Adds or renews the entry for the answers to a datagram.
 #[inline(never)]
-fn renew(key: &CtKey) {
+pub(crate) fn renew(key: &CtKey) {
     let now = skb::now();
     match CONNTRACK.get_ptr_mut(key) {
         // SAFETY: the pointer is that of an element.
@@ -117,8 +118,9 @@ fn is_local(addr: &Addr) -> bool {
     addr.as_v4().is_some_and(is_loopback) || balance::is_node_addr(addr)
 }
 
+/// Whether an answer has such an entry, which it renews.
 #[inline(always)]
-fn takes_answer(key: &CtKey, now: u32) -> bool {
+pub(crate) fn takes_answer(key: &CtKey, now: u32) -> bool {
     let Some(entry) = CONNTRACK.get_ptr_mut(key) else { return false };
     // SAFETY: the pointer is that of an element.
     unsafe {

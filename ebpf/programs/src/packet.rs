@@ -27,6 +27,12 @@ pub(crate) mod source_flags {
     pub(crate) const ISOLATED: u8 = 1;
     /// The source address is valid only between the pod and the node.
     pub(crate) const ON_LINK: u8 = 2;
+    /// The packet gets an egress address.
+    pub(crate) const EGRESS: u8 = 4;
+    /// It has [`crate::marks::Mark::Reply`].
+    pub(crate) const REPLY: u8 = 8;
+    /// It answers a connection with SNAT, and has its first destination back.
+    pub(crate) const UNSNATTED: u8 = 16;
 }
 
 /// How far a packet was parsed, see [`crate::skb::transport`].
@@ -71,7 +77,7 @@ pub(crate) struct Packet {
     pub(crate) parsed: u8,
     /// Whether its connection uses direct server return; set by [`crate::dnat::find_backend`].
     pub(crate) direct_return: u8,
-    /// Bits of [`source_flags`]; set by [`crate::policy::check_source`].
+    /// Bits of [`source_flags`].
     pub(crate) source_flags: u8,
     /// Whether it is the first one that is translated for a Service; set by [`crate::dnat::find_backend`].
     pub(crate) is_first: u8,

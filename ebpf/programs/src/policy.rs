@@ -195,12 +195,18 @@ fn record(flow: *mut Flow, packet: &Packet, now: u32) {
 
 /// Whether the rules of an interface's pod allow a connection that this side opens. Reports it if its reporting policies do not.
 #[inline(always)]
-fn passes(packet: &Packet, ifindex: u32, opener: Opener, may_be_node: u32) -> bool {
+pub(crate) fn passes(packet: &Packet, ifindex: u32, opener: Opener, may_be_node: u32) -> bool {
     let ruling = ruling(&packet.flow_key, ifindex, opener, may_be_node);
     if ruling == REPORTED {
         drops::reported(packet, ifindex, opener);
     }
     ruling != DENIED
+}
+
+/// Whether the rules with a key neither drop nor report a connection from the peer.
+#[inline(always)]
+pub(crate) fn accepts_silently(flow: &FlowKey, key: u32) -> bool {
+    ruling(flow, key, Opener::Peer, 0) == ALLOWED
 }
 
 /// Results of [`ruling`].

@@ -1,12 +1,12 @@
 //! Parses packets into the plain structs of `skep-abi`.
 
 use aya_ebpf::bindings::bpf_adj_room_mode::BPF_ADJ_ROOM_NET;
-use aya_ebpf::helpers::{bpf_redirect, bpf_skb_adjust_room, bpf_skb_change_tail};
+use aya_ebpf::helpers::{bpf_redirect, bpf_skb_adjust_room, bpf_skb_change_tail, bpf_skb_get_tunnel_key};
 use aya_ebpf::programs::TcContext;
 use skep_abi::neighbor::MacAddr;
 use skep_abi::packet::{ETH_LEN, L4Start};
 use skep_abi::sequence::Span;
-use skep_abi::{Uplink, proto, sctp};
+use skep_abi::{Addr, Uplink, proto, sctp};
 
 use crate::family::Family;
 use crate::frame::{Frame, load_header};
@@ -52,6 +52,16 @@ pub(crate) fn uplink(ctx: &TcContext) -> Option<&'static Uplink> {
     // SAFETY: the context is valid for the program's run.
     let tag = unsafe { (*ctx.skb.skb).vlan_tci };
     if tag & 0x0fff != 0 { None } else { maps::uplink(ifindex(ctx)) }
+}
+
+/// The source of the outer IP header of a packet that has come by VXLAN over IPv4; 0.0.0.0 for all others.
+#[inline(always)]
+pub(crate) fn tunnel_sender(ctx: &TcContext) -> Addr {
+    // The first fields of `struct bpf_tunnel_key`: the network identifier, and the IPv4 source in machine order.
+    let mut key = [0_u32; 2];
+    // SAFETY: the helper writes as many bytes as it is given; it accepts this size for IPv4, and writes zeros if it fails.
+    unsafe { bpf_skb_get_tunnel_key(ctx.skb.skb, key.as_mut_ptr().cast(), 8, 0) };
+    Addr::v4(key[1].to_be())
 }
 
 /// Changes the length of the packet.

@@ -12,7 +12,7 @@ use skep_abi::{Addr, Config, CtEntry, CtKey, CtKind, DropReason, Owner};
 
 use crate::family::Family;
 use crate::maps::CONNTRACK;
-use crate::packet::{End, Packed, Packet};
+use crate::packet::{End, Packed, Packet, source_flags};
 use crate::{balance, conntrack, encrypted, fragment, icmp_error, ports, rewrite, shares, skb, stack};
 
 /// Returns 1 if a pod's packet keeps its source because of its destination, else 0. Connections that have SNAT keep it, and so do
@@ -109,7 +109,9 @@ fn allocate_port(ctx: *mut c_void, config: &Config, packet: &mut Packet, now: u3
 fn prepare(packet: &mut Packet, now: u32) {
     let tuple = &packet.tuple;
     let mut owner = shares::pod_or(&tuple.src, Owner::NODE);
-    if owner == Owner::NODE {
+    if owner == Owner::NODE && packet.source_flags & source_flags::EGRESS != 0 {
+        owner = Owner::remote_pod(&tuple.src);
+    } else if owner == Owner::NODE {
         packet.key = tuple.reply_key(CtKind::ServiceReply);
         // SAFETY: BPF_F_NO_PREALLOC: an element is freed only after a grace period.
         owner = unsafe { CONNTRACK.get(&packet.key) }.map_or(owner, |reply| reply.owner);

@@ -13,12 +13,12 @@ use crate::family::Family;
 use crate::ipv4::V4;
 use crate::ipv6::V6;
 use crate::maps::{CONNTRACK, SERVICES, config};
-use crate::marks::Mark;
-use crate::packet::{End, Packet};
+use crate::marks::{self, Mark};
+use crate::packet::{End, Packet, source_flags};
 use crate::skb::{self, DROP, NEXT};
 use crate::{
-    balance, conntrack, direct_return, dnat, drops, encrypted, encryption, forward, fragment, own_flows,
-    pool, record, rewrite, shared_port, snat, stack, tunnel,
+    balance, conntrack, direct_return, dnat, drops, egress, egress_link, encrypted, encryption, forward,
+    fragment, node_policy, own_flows, pool, record, rewrite, shared_port, snat, stack, tunnel,
 };
 
 /// Egress of an uplink.
@@ -30,26 +30,40 @@ fn skep_to_net(ctx: TcContext) -> i32 {
         return DROP;
     }
     let is_encapsulated = tunnel::is_encapsulated(&ctx);
+    let mark = if egress_link::is_on(config) { marks::index(&ctx) } else { 0 };
     Mark::remove(&ctx);
     if is_encapsulated || stack::is_between_pods(&ctx) || forward::is_left_to_kernel(&ctx, config) {
         return NEXT;
     }
     let Some(uplink) = skb::uplink(&ctx) else { return NEXT };
+    if mark == Mark::ForRemotePod as u32 {
+        return egress_link::send_reply(&ctx, uplink.l2_len);
+    }
     let verdict = match ctx.skb.protocol() {
-        V4::ETHERTYPE => to_net::<V4>(&ctx, config, uplink),
-        V6::ETHERTYPE => to_net::<V6>(&ctx, config, uplink),
+        V4::ETHERTYPE => to_net::<V4>(&ctx, config, uplink, mark),
+        V6::ETHERTYPE => to_net::<V6>(&ctx, config, uplink, mark),
         _ => NEXT,
     };
     if verdict == NEXT && pool::may_announce(config, uplink) { pool::to_neighbor(&ctx) } else { verdict }
 }
 
 #[inline(always)]
-fn to_net<F: Family>(ctx: &TcContext, config: &Config, uplink: &Uplink) -> i32 {
+fn to_net<F: Family>(ctx: &TcContext, config: &Config, uplink: &Uplink, mark: u32) -> i32 {
     let l3 = uplink.l2_len;
-    if !F::has_snat_addr(uplink) || l3 > 14 {
+    if l3 > 14 {
+        return NEXT;
+    }
+    if marks::is_of_address(mark) {
+        return egress::to_net::<F>(ctx, config, l3, mark);
+    }
+    if node_policy::are_on(config) {
+        node_policy::to_net::<F>(ctx, config, l3);
+    }
+    if !F::has_snat_addr(uplink) {
         return NEXT;
     }
     let Some(packet) = skb::network::<F>(ctx, l3) else { return NEXT };
+    packet.source_flags = u8::from(mark == Mark::Reply as u32) * source_flags::REPLY;
     let from_pod = F::is_pod(config, &packet.tuple.src);
     if from_pod && F::is_pod(config, &packet.tuple.dst) || !F::is_unicast_host(&packet.tuple.dst) {
         return NEXT;
@@ -130,7 +144,10 @@ fn nat<F: Family>(
 /// Sets [`Packet::new_addr`] to the address for SNAT.
 #[inline(always)]
 fn set_source<F: Family>(config: &Config, uplink: &Uplink, packet: &mut Packet) -> Result<(), DropReason> {
-    if !encrypted::covers(config, &packet.tuple.dst) {
+    if packet.source_flags & source_flags::REPLY != 0 && packet.tuple.proto != F::ICMP {
+        // The connection that it seemed to answer has expired.
+        return Err(DropReason::NoEgressAddress);
+    } else if !encrypted::covers(config, &packet.tuple.dst) {
         packet.new_addr = F::snat_addr(uplink);
     } else if encryption::set_source::<F>(config, packet) == 0 {
         return Err(DropReason::Unencrypted);

@@ -7,13 +7,11 @@
 //! With [`flags::ENCRYPTED`] the tunnel is a WireGuard interface to all nodes. It has no Ethernet header, and checks the senders itself.
 //! It also carries the connections of pods to nodes ([`crate::encryption`]).
 
-use aya_ebpf::helpers::bpf_skb_get_tunnel_key;
 use aya_ebpf::macros::classifier;
 use aya_ebpf::programs::TcContext;
-use skep_abi::conntrack::tcp_flags;
 use skep_abi::packet::{ETH_LEN, is_vlan};
 use skep_abi::pod::{DIR_RX, DIR_TX};
-use skep_abi::{Addr, Config, DropReason, Uplink, config::flags, proto};
+use skep_abi::{Config, DropReason, Uplink, config::flags, proto};
 
 use crate::family::Family;
 use crate::ipv4::V4;
@@ -22,12 +20,17 @@ use crate::maps::{TUNNEL, config};
 use crate::marks::Mark;
 use crate::packet::Packet;
 use crate::skb::{self, DROP, NEXT};
-use crate::{balance, dnat, drops, encrypted, encryption, forward, record, reorder, rewrite, snat, stack};
+use crate::{
+    balance, dnat, drops, egress_link, encrypted, encryption, forward, mss, record, reorder, snat, stack,
+};
 
 /// Egress of the tunnel.
 #[classifier]
 fn skep_to_tunnel(ctx: TcContext) -> i32 {
     record!(&ctx, "to_tunnel: {} bytes", skb::len(&ctx));
+    if Mark::ForRemotePod.is_on(&ctx) {
+        return egress_link::send_reply(&ctx, config().map_or(ETH_LEN, l2_len));
+    }
     Mark::Encapsulated.set(&ctx);
     if stack::is_between_pods(&ctx) {
         return NEXT;
@@ -104,22 +107,17 @@ pub(crate) fn is_receiver<F: Family>(config: &Config, uplink: &Uplink, packet: &
     let tuple = &packet.tuple;
     F::ETHERTYPE == V4::ETHERTYPE
         && tuple.proto == proto::UDP
-        && tuple.dport == config.tunnel_port().to_be()
         && packet.has_ports()
-        && !packet.is_fragment()
-        && F::has_tunnel(config)
+        && (tuple.dport == config.tunnel_port().to_be() && !packet.is_fragment() && F::has_tunnel(config)
+            || egress_link::has_port(config, tuple.dport))
         && tuple.dst.is(&F::snat_addr(uplink))
 }
 
 /// Whether the source of the outer IP header may use the tunnel. Nodes send over IPv4 only.
 #[inline(always)]
 fn has_valid_sender(ctx: &TcContext, config: &Config) -> bool {
-    // The first fields of `struct bpf_tunnel_key`: the network identifier, and the IPv4 source in machine order.
-    let mut key = [0_u32; 2];
-    // SAFETY: the helper writes as many bytes as it is given; it accepts this size for IPv4, and fails for IPv6.
-    let failed = unsafe { bpf_skb_get_tunnel_key(ctx.skb.skb, key.as_mut_ptr().cast(), 8, 0) } != 0;
-    let sender = Addr::v4(key[1].to_be());
-    if failed || V4::is_pod(config, &sender) || !V4::is_unicast_host(&sender) {
+    let sender = skb::tunnel_sender(ctx);
+    if V4::is_pod(config, &sender) || !V4::is_unicast_host(&sender) {
         return false;
     }
     config.flags & flags::TUNNEL_FOR_NODES == 0 || balance::is_any_node(&sender)
@@ -148,7 +146,8 @@ fn is_for_tunnel(ctx: &TcContext, config: &Config, packet: &mut Packet) -> u32 {
     }
     // A node may have addresses that its Node object does not list.
     let is_strict = config.flags & flags::TUNNEL_FOR_NODES != 0;
-    u32::from(packet.tuple.dport == port.to_be() && (is_strict || balance::is_any_node(&packet.tuple.dst)))
+    let has_port = packet.tuple.dport == port.to_be() || egress_link::has_port(config, packet.tuple.dport);
+    u32::from(has_port && (is_strict || balance::is_any_node(&packet.tuple.dst)))
 }
 
 #[inline(always)]
@@ -181,30 +180,7 @@ fn to_tunnel<F: Family>(ctx: &TcContext, config: &Config) -> Result<(), DropReas
 /// Lowers the MSS in a SYN to what fits into the tunnel: clients outside the cluster often get no ICMP errors.
 #[inline(always)]
 fn clamp_mss<F: Family>(ctx: &TcContext, packet: &Packet) {
-    if packet.tcp_flags & tcp_flags::SYN != 0 {
-        lower_mss(ctx, packet, F::HEADER_LEN);
-    }
-}
-
-/// Only the first option is read: all common systems put the MSS there. Returns 1 if the packet was changed, else 0.
-#[inline(never)]
-fn lower_mss(ctx: &TcContext, packet: &Packet, ip_header: u32) -> u32 {
-    const HEADER: u32 = 20;
-    const OPTION: u16 = u16::from_ne_bytes([2, 4]);
-    if packet.tuple.proto != proto::TCP || !packet.has(HEADER + 4) {
-        return 0;
-    }
-    // From the data offset to the end of the first option.
-    let Ok([offset, _, _, _, OPTION, mss]) = ctx.load::<[u16; 6]>(packet.l4 as usize + 12) else { return 0 };
-    let Some(most) = TUNNEL.get(0).and_then(|tunnel| tunnel.mtu.checked_sub(ip_header + HEADER)) else {
-        return 0;
-    };
-    let has_options = u32::from(u16::from_be(offset) >> 12) * 4 > HEADER;
-    if !has_options || u32::from(u16::from_be(mss)) <= most {
-        return 0;
-    }
-    let (check, at) = (packet.l4 as usize + 16, packet.l4 + HEADER + 2);
-    u32::from(rewrite::port(ctx, check, at, mss, (most as u16).to_be(), 0).is_ok())
+    mss::clamp::<F>(ctx, packet, || TUNNEL.get(0).map_or(0, |tunnel| tunnel.mtu));
 }
 
 /// A packet from another node.

@@ -53,6 +53,37 @@ impl FromStr for NodeIps {
     }
 }
 
+/// An item of `--nodeport-addresses`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum NodePortAddresses {
+    /// The node's own addresses.
+    Primary,
+    Within(skep_dataplane::Network),
+}
+
+impl NodePortAddresses {
+    pub(crate) fn networks(self, node: NodeIps) -> Vec<skep_dataplane::Network> {
+        match self {
+            Self::Primary => [node.v4.into()]
+                .into_iter()
+                .chain(node.v6.map(IpAddr::V6))
+                .map(skep_dataplane::Network::host)
+                .collect(),
+            Self::Within(network) => vec![network],
+        }
+    }
+}
+
+impl FromStr for NodePortAddresses {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let network = skep_dataplane::Network::parse(text).map(Self::Within);
+        let found = network.or((text == "primary").then_some(Self::Primary));
+        found.ok_or_else(|| format!("invalid range {text:?}; use one such as 10.0.0.0/8, or primary"))
+    }
+}
+
 /// CIDR ranges: IPv4, and IPv6 in dual-stack clusters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Ranges {

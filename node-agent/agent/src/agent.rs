@@ -18,7 +18,7 @@ use crate::services::{self, Informers};
 use crate::socket_scope::{self, PodSockets};
 use crate::status::{AgentStatus, Subject};
 use crate::uplink::{self, Uplinks};
-use crate::{api_address, connections, endpoint_removal, host, pod_cidrs, programs, routes, tasks};
+use crate::{api_address, connections, egress, endpoint_removal, host, pod_cidrs, programs, routes, tasks};
 use anyhow::Context as _;
 use skep_base::cidr::IpNet;
 use skep_client::{Client, Config, HttpClient, Informer, KnownServers, PodCidrs, Recorder, SERVICE_ACCOUNT};
@@ -96,6 +96,8 @@ pub(crate) struct Agent {
     pub(crate) applied: watch::Sender<u64>,
     /// The pod CIDRs of other nodes, once the routes to them are planned.
     routed: watch::Sender<Option<routes::PodRanges>>,
+    /// Where the nodes receive the packets for egress addresses, once that is planned.
+    endpoints: watch::Sender<Option<routes::Endpoints>>,
     pub(crate) dataplane: DataplaneHandle,
     pub(crate) uplinks: watch::Receiver<Uplinks>,
     /// The addresses of load balancers and of the API servers.
@@ -162,8 +164,8 @@ impl Agent {
         tasks::spawn(uplink::follow(settings, dataplane.clone(), status.clone(), publish_uplinks));
         tasks::spawn(host::keep_forwarding(has_ipv6, uplinks.clone(), status.clone()));
         let Informers { services, nodes, node, .. } = informers.clone();
-        let cluster =
-            Cluster { client: client.clone(), services, nodes, node, name: flags.node_name.clone() };
+        let (name, has_pods) = (flags.node_name.clone(), flags.has_pod_network());
+        let cluster = Cluster { client: client.clone(), services, nodes, node, name, has_pods };
         let addresses = Addresses::start(cluster, &dataplane, uplinks.clone(), status.clone())
             .context("cannot read the addresses of load balancers")?;
         let api_address = api_address::Follower {
@@ -212,6 +214,7 @@ impl Agent {
             informers,
             applied: watch::Sender::default(),
             routed: watch::Sender::default(),
+            endpoints: watch::Sender::default(),
             dataplane,
             uplinks,
             addresses,
@@ -295,6 +298,8 @@ impl Agent {
         // The rules of that plugin must apply, also after an agent with another role.
         self.dataplane.0.set_forwarding(Forwarding::Kernel)?;
         routes::set_encryption(false, &self.dataplane).await?;
+        self.dataplane.0.sync_egress_rules(&skep_dataplane::EgressRules::default())?;
+        egress::remove(&self.dataplane).await?;
         tasks::spawn(policies::count(self.client.clone(), Some(self.dataplane.clone()), self.status.clone()));
         Ok(())
     }
@@ -368,6 +373,14 @@ impl Agent {
         let (flags, nodes) = (&self.flags, &self.informers.nodes);
         tasks::spawn(follow_range(network.clone(), self.informers.node.clone(), flags.node_name.clone()));
         tasks::spawn(capacity::watch_neighbors(self.status.clone(), self.events.clone()));
+        let egress = egress::Egress {
+            port: skep_abi::egress::port(flags.tunnel_port),
+            mtu: flags.mtu,
+            addresses: self.addresses.clone(),
+            dataplane: self.dataplane.clone(),
+            status: self.status.clone(),
+        };
+        tasks::spawn(egress.run(self.endpoints.subscribe()));
         let settings = routes::Settings {
             cluster: self.pod_cidrs.all(),
             tunnel: flags.tunnel,
@@ -382,7 +395,7 @@ impl Agent {
             flags.node_name.clone(),
             (settings, self.pod_cidrs.clone()),
             self.uplinks.clone(),
-            (self.dataplane.clone(), self.routed.clone()),
+            (self.dataplane.clone(), self.routed.clone(), self.endpoints.clone()),
             self.status.clone(),
             self.events.clone(),
         ));
@@ -482,6 +495,7 @@ async fn open_dataplane(
         uplinks: uplinks.into(),
         node_addr: Some(node_ip.v4),
         node_addr6: node_ip.v6,
+        node_port_networks: flags.nodeport_addresses.iter().flat_map(|item| item.networks(node_ip)).collect(),
         tc: TcMode::Probe,
         xdp: flags.xdp,
         lb: flags.lb_mode,

@@ -1,6 +1,6 @@
 //! Command-line flags of the agent. Flags without a comment are settings, which [`skep_settings::KEYS`] describes.
 
-use crate::addresses::{NodeIps, Ranges};
+use crate::addresses::{NodeIps, NodePortAddresses, Ranges};
 use crate::exclusion::UnreachableNodes;
 use crate::firewall::HostRouting;
 use crate::pod_flags::PodFlags;
@@ -162,6 +162,8 @@ pub(crate) struct Flags {
     pub(crate) xdp: XdpMode,
     #[arg(long)]
     pub(crate) lb_mode: LbMode,
+    #[arg(long, value_delimiter = ',')]
+    pub(crate) nodeport_addresses: Vec<NodePortAddresses>,
     #[arg(long, value_enum)]
     pub(crate) unreachable_nodes: UnreachableNodes,
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=16))]

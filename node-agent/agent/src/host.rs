@@ -39,6 +39,11 @@ fn set(name: &str, value: &str) -> anyhow::Result<()> {
     std::fs::write(&at, value).with_context(|| at.display().to_string())
 }
 
+/// Lets an interface accept packets whose replies leave by another one, also if the host demands strict filtering.
+pub(crate) fn allow_asymmetric_paths(interface: &str) -> anyhow::Result<()> {
+    set(&format!("ipv4/conf/{interface}/rp_filter"), "2")
+}
+
 /// With IPv6 forwarding enabled, Linux ignores router advertisements unless `accept_ra` is 2
 /// (Documentation/networking/ip-sysctl.rst), and removes the default routes that they announced.
 fn accept_router_advertisements(uplinks: &Uplinks) -> anyhow::Result<()> {

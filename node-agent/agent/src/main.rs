@@ -13,6 +13,7 @@ mod certificates;
 mod connections;
 mod dataplane;
 mod dns_feed;
+mod egress;
 mod endpoint_removal;
 mod exclusion;
 mod firewall;

@@ -9,6 +9,7 @@ mod classes;
 mod compilation;
 mod configuration;
 mod devices;
+mod egress;
 mod escalation;
 mod event_rate;
 mod external_ips;
@@ -324,6 +325,7 @@ impl Admission for BuiltIn {
             self.authorizer.decide(request.user, access).is_ok()
         })?;
         load_balancers::check_pool(request, new, old, || self.all("", "services", None))?;
+        egress::check(request, new, old, |group, resource| self.all(group, resource, None))?;
         pod_network::check(request, || self.find("", "configmaps", "kube-system", "skep-config"), warnings)?;
         let replaces = |program| !self.is_for_tests && mistakes::replaces(&self.caches, program);
         mistakes::check(request, new, old, replaces, warnings)?;

@@ -6,11 +6,11 @@ use skep_registry::hooks::{Operation, WriteRequest};
 use skep_views::{ConfigMap, View as _};
 use std::sync::Arc;
 
-/// Warns of a network policy that Skep does not enforce, and refuses to create a pool or a BGP peer that no node would use. `settings`
+/// Warns of a network policy that Skep does not enforce, and refuses to create an object of its own kinds that no node would use. `settings`
 /// finds the ConfigMap with the settings of the cluster.
 pub(crate) fn check(
     request: &WriteRequest<'_>,
-    settings: impl FnOnce() -> Result<Option<Arc<Object>>, Status>,
+    settings: impl Fn() -> Result<Option<Arc<Object>>, Status>,
     warnings: &mut Vec<String>,
 ) -> Result<(), Status> {
     let has = |name: &str, value: &str| {
@@ -21,6 +21,13 @@ pub(crate) fn check(
     {
         let text = "pod-network is external: this policy has an effect only if the CNI plugin enforces it, which Flannel does not";
         warnings.extend(has("pod-network", "external")?.then(|| text.to_owned()));
+    } else if ["egresspolicies", "nodepolicies"].iter().any(|plural| is(request, "network.skep.dev", plural))
+        && request.operation == Operation::Create
+        && has("pod-network", "external")?
+    {
+        let why =
+            "pod-network is external, so no node enforces this kind: use the policies of the CNI plugin";
+        return Err(Status::forbidden(&request.resource.group_resource(), request.name, why));
     } else if ["addresspools", "bgppeers"].iter().any(|plural| is(request, "network.skep.dev", plural))
         && request.operation == Operation::Create
         && has("service-proxy", "off")?

@@ -21,6 +21,7 @@ pub mod migration;
 pub mod namespace;
 pub mod networking;
 pub mod node;
+pub mod node_policy;
 pub mod peer;
 mod placement;
 pub mod pod;

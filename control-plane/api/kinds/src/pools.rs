@@ -1,4 +1,4 @@
-//! AddressPools and BGPPeers (`network.skep.dev`). Their rules are in [`skep_pools`], since agents need them too.
+//! AddressPools, BGPPeers and EgressPolicies (`network.skep.dev`). Their rules are in [`skep_pools`], since agents need them too.
 
 use super::columns::{AGE, Field, Int, NAME, Text, boolean, integer, selector_text, some_of, string};
 use serde_json::Value;
@@ -92,6 +92,38 @@ const PEER_COLUMNS: &[Column] = &[
     NODES,
 ];
 
+/// EgressPolicies.
+#[derive(Debug, Default)]
+pub struct EgressPolicy;
+
+impl Strategy for EgressPolicy {
+    fn validate(&self, object: &Value) -> Vec<FieldError> {
+        skep_pools::EgressPolicy::parse(object).err().unwrap_or_default()
+    }
+
+    fn columns(&self) -> &[Column] {
+        EGRESS_COLUMNS
+    }
+}
+
+const EGRESS_COLUMNS: &[Column] = &[
+    NAME,
+    string(
+        "Addresses",
+        "The addresses that the pods get.",
+        Field("/spec/addresses", |list| list_cell(list, "<unset>")),
+    ),
+    string("To", "The destinations.", Field("/spec/to", |list| list_cell(list, "<all>"))),
+    AGE,
+    string(
+        "Namespace Selector",
+        "Labels of the namespaces.",
+        Field("/spec/namespaceSelector", selector_text),
+    )
+    .wide(),
+    string("Pod Selector", "Labels of the pods.", Field("/spec/podSelector", selector_text)).wide(),
+];
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -108,6 +140,8 @@ mod tests {
             "nodeSelector": selector, "sourceAddress": "10.0.0.2", "passwordKey": "a", "holdTimeSeconds": 3,
             "gracefulRestartSeconds": 0, "communities": ["1:2"], "announcePodCIDRs": true,
             "noSNAT": ["10.0.0.0/8"], "addressPools": ["a"], "announceAPIAddress": false});
+        let egress = json!({"namespaceSelector": selector, "podSelector": selector, "to": ["10.0.0.0/8"],
+            "except": ["10.1.0.0/16"], "addresses": ["192.0.2.1"], "nodeName": "n1"});
         let table = crate::table();
         for (plural, spec, cells) in [
             (
@@ -115,6 +149,7 @@ mod tests {
                 pool,
                 json!(["a", "fd00::/64", 0, "<unknown>", "60s", false, "Layer2,BGP", "rack=a"]),
             ),
+            ("egresspolicies", egress, json!(["a", "192.0.2.1", "10.0.0.0/8", "60s", "rack=a", "rack=a"])),
             ("bgppeers", peer, json!(["a", "10.0.0.1", 65000, 4_200_000_000_u32, "60s", "rack=a"])),
         ] {
             let row = table.get(skep_pools::GROUP, skep_pools::VERSION, plural).unwrap();

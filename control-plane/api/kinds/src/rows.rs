@@ -2,8 +2,9 @@
 
 use super::{
     Plain, addresses, admission, apiservice, autoscaler, batch, certificates, component, custom, data,
-    device, endpoints, event, flow, limits, metrics, migration, namespace, networking, node, peer, pod,
-    policy, pools, quota, rbac, review, runtime, service, small, storage, template, volume, workload,
+    device, endpoints, event, flow, limits, metrics, migration, namespace, networking, node, node_policy,
+    peer, pod, policy, pools, quota, rbac, review, runtime, service, small, storage, template, volume,
+    workload,
 };
 use skep_api::Flag::{
     Compiles, ConditionalUpdate, CreateOnUpdate, Generation, NoDependents, NoInitialGeneration,
@@ -653,6 +654,14 @@ const ROWS: &[Row] = &[
     Row {
         flags: &[Generation],
         ..row("network.skep.dev/v1.BGPPeer", "bgppeers", Cluster, of::<pools::BgpPeer>)
+    },
+    Row {
+        flags: &[Generation],
+        ..row("network.skep.dev/v1.EgressPolicy", "egresspolicies", Cluster, of::<pools::EgressPolicy>)
+    },
+    Row {
+        flags: &[Generation],
+        ..row("network.skep.dev/v1.NodePolicy", "nodepolicies", Cluster, of::<node_policy::NodePolicy>)
     },
     Row {
         verbs: READ_AND_WATCH,

@@ -152,29 +152,47 @@ fn pod_peers() -> [(String, Value); 4] {
 }
 
 /// The kinds that the chart defines in other clusters, with the schemas of its CustomResourceDefinitions.
-const CHART_KINDS: [(&str, &str); 2] = [
+const CHART_KINDS: [(&str, &str); 4] = [
     ("AddressPool", include_str!("../../../../charts/skep/kinds/AddressPool.json")),
     ("BGPPeer", include_str!("../../../../charts/skep/kinds/BGPPeer.json")),
+    ("EgressPolicy", include_str!("../../../../charts/skep/kinds/EgressPolicy.json")),
+    ("NodePolicy", include_str!("../../../../charts/skep/kinds/NodePolicy.json")),
 ];
+
+const META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1";
 
 /// Splits the schema of a CustomResourceDefinition into types.
 fn chart_kind(kind: &str, mut schema: Value) -> Vec<(String, Value)> {
-    const META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1";
-    // Replaces a field's schema by a reference, and returns it.
-    let extract = |field: &mut Value, name: &str| {
-        let reference = json!({"$ref": format!("#/$defs/{name}"), "description": field["description"]});
-        (name.to_owned(), std::mem::replace(field, reference))
-    };
+    let (name, mut types) = (format!("{NETWORK}.{kind}"), Vec::new());
+    extract_fields(&mut schema, &name, &mut types);
     let fields = &mut schema["properties"];
     fields["apiVersion"] = text("Group and version of this object.");
     fields["kind"] = text("Kind of this object.");
     fields["metadata"] = text("Metadata of the object.");
-    extract(&mut fields["metadata"], &format!("{META}.ObjectMeta"));
-    extract(&mut fields["spec"]["properties"]["nodeSelector"], &format!("{META}.LabelSelector"));
-    let mut types = vec![extract(&mut fields["spec"], &format!("{NETWORK}.{kind}Spec"))];
-    types.extend(fields.get_mut("status").map(|status| extract(status, &format!("{NETWORK}.{kind}Status"))));
-    types.push((format!("{NETWORK}.{kind}"), schema));
+    replace_by_reference(&mut fields["metadata"], &format!("{META}.ObjectMeta"));
+    types.push((name, schema));
     types
+}
+
+/// Makes a type of each object in the fields of a type. Its name is that of the type and the field.
+fn extract_fields(schema: &mut Value, name: &str, types: &mut Vec<(String, Value)>) {
+    for (field, schema) in schema["properties"].as_object_mut().into_iter().flatten() {
+        let schema = if schema["type"] == "array" { &mut schema["items"] } else { schema };
+        if schema["properties"].get("matchLabels").is_some() {
+            replace_by_reference(schema, &format!("{META}.LabelSelector"));
+        } else if schema.get("properties").is_some() {
+            let name = format!("{name}{}{}", field[..1].to_uppercase(), &field[1..]);
+            let mut own = replace_by_reference(schema, &name);
+            extract_fields(&mut own, &name, types);
+            types.push((name, own));
+        }
+    }
+}
+
+/// Returns the former schema.
+fn replace_by_reference(schema: &mut Value, name: &str) -> Value {
+    let reference = json!({"$ref": format!("#/$defs/{name}"), "description": schema["description"]});
+    std::mem::replace(schema, reference)
 }
 
 /// The list type of a kind; k8s-openapi has only a generic one without a schema.

@@ -189,7 +189,6 @@ fn the_last_value_counts_and_switches_are_read_as_in_go() {
 #[test]
 fn restrictions_are_honoured_or_refused() {
     for flag in [
-        "kube-proxy-arg=nodeport-addresses=10.0.0.0/8",
         "kube-proxy-arg=healthz-bind-address=127.0.0.1",
         "kube-apiserver-arg=tls-min-version=VersionTLS13",
         "kube-apiserver-arg=enable-bootstrap-token-auth=false",

@@ -1,4 +1,4 @@
-//! Parsers of the fields that both kinds have.
+//! Parsers of the fields that several kinds have.
 
 use serde_json::Value;
 use skep_base::cidr::{self, IpNet};
@@ -38,7 +38,7 @@ pub(crate) fn communities(errors: &mut Errors, spec: &At<'_, '_>) -> Vec<Communi
 }
 
 /// Parses a CIDR without host bits.
-pub(crate) fn network(text: &str) -> Result<IpNet, String> {
+pub fn network(text: &str) -> Result<IpNet, String> {
     let net = cidr::parse(text).ok_or("must be a CIDR such as 192.168.1.240/28")?;
     match net == net.trunc() {
         true => Ok(net),
@@ -64,10 +64,9 @@ fn list_within<T>(
     at.items().filter_map(|item| parse(item.text()).map_err(|why| errors.invalid(&item, why)).ok()).collect()
 }
 
-/// Parses `nodeSelector`. Without one, all nodes are selected.
-pub(crate) fn node_selector(errors: &mut Errors, spec: &At<'_, '_>) -> LabelSelector {
-    let at = spec.get("nodeSelector");
-    selector::validate(errors, &at);
+/// Parses a label selector. Without one, everything is selected.
+pub(crate) fn label_selector(errors: &mut Errors, at: &At<'_, '_>) -> LabelSelector {
+    selector::validate(errors, at);
     LabelSelector::from_structure(at.value()).unwrap_or_default()
 }
 

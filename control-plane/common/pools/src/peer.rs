@@ -53,6 +53,11 @@ pub struct BgpPeer {
 }
 
 impl BgpPeer {
+    /// Whether the router gets the addresses of a pool.
+    pub fn gets(&self, pool: &crate::Pool) -> bool {
+        pool.bgp && (self.pools.is_empty() || self.pools.contains(&pool.name))
+    }
+
     /// Parses a BGPPeer.
     pub fn parse(object: &Value) -> Result<BgpPeer, Vec<FieldError>> {
         let (root, mut errors) = (At::root(object), Errors::new());
@@ -65,7 +70,7 @@ impl BgpPeer {
             port: number(&mut errors, &spec.get("port"), 1..=u16::MAX, 179),
             peer_as: as_number(&mut errors, &spec.get("peerAS")),
             local_as: as_number(&mut errors, &spec.get("localAS")),
-            node_selector: fields::node_selector(&mut errors, &spec),
+            node_selector: fields::label_selector(&mut errors, &spec.get("nodeSelector")),
             source_address: (!source.is_empty()).then(|| address(&mut errors, &source)),
             password_key: (!key.is_empty()).then(|| key.text().to_owned()),
             hold_seconds: number(&mut errors, &spec.get("holdTimeSeconds"), 3..=u16::MAX, 9),

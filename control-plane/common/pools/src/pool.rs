@@ -8,7 +8,7 @@ use skep_object::{FieldError, LabelSelector, Object, names};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-/// Addresses for Services of type LoadBalancer, and how nodes announce them.
+/// Addresses for Services of type LoadBalancer and for EgressPolicies, and how nodes announce them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pool {
     /// The name of the object.
@@ -17,7 +17,7 @@ pub struct Pool {
     pub ranges: Vec<Range>,
     /// Whether Services get addresses without asking for this pool or for an address in it.
     pub auto_assign: bool,
-    /// The namespaces whose Services may use the pool; all if empty.
+    /// The namespaces whose Services and pods may use the pool; all if empty.
     pub namespaces: Vec<String>,
     /// The nodes that announce the addresses.
     pub node_selector: LabelSelector,
@@ -45,7 +45,7 @@ impl Pool {
             ranges: ranges(&mut errors, &spec.get("addresses")),
             auto_assign: spec.get("autoAssign").value() != Some(&Value::Bool(false)),
             namespaces: fields::list(&mut errors, &spec.get("namespaces"), namespace),
-            node_selector: fields::node_selector(&mut errors, &spec),
+            node_selector: fields::label_selector(&mut errors, &spec.get("nodeSelector")),
             interfaces: fields::list(&mut errors, &spec.get("interfaces"), interface),
             layer2: announce.is_empty() || announce.texts().any(|way| way == "Layer2"),
             bgp: announce.texts().any(|way| way == "BGP"),
@@ -70,7 +70,7 @@ impl Pool {
         self.ranges.iter().any(|range| range.contains(address))
     }
 
-    /// Whether Services in the namespace may use the pool.
+    /// Whether Services and pods in the namespace may use the pool.
     pub fn admits(&self, namespace: &str) -> bool {
         self.namespaces.is_empty() || self.namespaces.iter().any(|name| name == namespace)
     }

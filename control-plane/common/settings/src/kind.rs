@@ -33,6 +33,8 @@ pub enum Kind {
     Addresses,
     /// A CIDR, or one of each family.
     Ranges,
+    /// Any number of CIDRs, or `primary` for the node's own addresses.
+    Networks,
     /// One of these words.
     Choice(&'static [&'static str]),
     /// Several strings, each with a flag of its own.
@@ -69,6 +71,7 @@ impl Kind {
                 | Kind::Mirrors
                 | Kind::Addresses
                 | Kind::Ranges
+                | Kind::Networks
         )
     }
 
@@ -88,7 +91,7 @@ impl Kind {
             Kind::Address | Kind::AddressOrNone => "IP",
             Kind::AddressWithPort => "IP[:PORT]",
             Kind::Addresses => "IP[,IP]",
-            Kind::Ranges => "CIDR[,CIDR]",
+            Kind::Ranges | Kind::Networks => "CIDR[,CIDR]",
             Kind::Arguments => "FLAG",
             Kind::Joined | Kind::JoinedOrNone => "VALUE[,VALUE]",
             Kind::Labels | Kind::Pairs => "KEY=VALUE",

@@ -460,6 +460,10 @@ pub const KEYS: &[Key] = &[
          IPs. With \"dsr\", the network must pass packets with an unknown IP option and let nodes send \
          packets with each other's source address",
     ),
+    agent("nodeport-addresses", Kind::Networks).help(
+        "Networks of the node's addresses at which node ports are open; \"primary\" stands for the node's \
+         own addresses. An IP family without a network keeps all its addresses, as with kube-proxy",
+    ),
     agent("unreachable-nodes", Kind::Choice(&["exclude", "keep"])).value("MODE").default("exclude").help(
         "Whether Services avoid the backends on nodes that this node cannot reach",
     ),

@@ -74,6 +74,7 @@ fn one(kind: Kind, value: &str) -> Option<String> {
         }
         Kind::Count => matches!(value, "0" | "1" | "2"),
         Kind::Ranges => skep_base::cidr::parse(value).is_some(),
+        Kind::Networks => value == "primary" || skep_base::cidr::parse(value).is_some(),
         Kind::Mirrors => is_mirror(value),
         Kind::Labels | Kind::Pairs => value.split_once('=').is_some_and(|(name, _)| !name.is_empty()),
         Kind::Taints => is_taint(value),
@@ -107,6 +108,7 @@ pub fn form(kind: Kind) -> String {
         Kind::Ranges => {
             "a range such as 10.244.0.0/16, or one of each IP family such as 10.244.0.0/16,fd00:10:244::/56"
         }
+        Kind::Networks => "a list of ranges such as 10.0.0.0/8,fd00::/8, or primary",
         Kind::Domain => "a name of letters, digits, - and ., such as node-1 or cluster.local",
         Kind::Mirrors => "a registry with URLs, such as docker.io: [\"https://mirror.example.org\"]",
         Kind::Labels => "a label such as disk=ssd",

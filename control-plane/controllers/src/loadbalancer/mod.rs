@@ -19,7 +19,7 @@ use skep_client::{Client, Collection, Informer, Patch, Recorder, Reference, Writ
 use skep_object::load_balancer::{NodePorts, PORTS, render_ports};
 use skep_object::well_known::SERVICE_NAME;
 use skep_object::{Object, Status};
-use skep_pools::Pool;
+use skep_pools::{EgressPolicy, Pool};
 use skep_views::View;
 use skep_views::collections::{NODES, SERVICES};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -62,6 +62,7 @@ struct Controller {
     slices: Informer,
     nodes: Informer,
     pools: Informer,
+    egress_policies: Informer,
     events: Recorder,
     mode: LoadBalancer,
     uses_pools: bool,
@@ -113,6 +114,11 @@ pub(crate) fn start(context: &Context) {
         slices: informers.endpoint_slices.clone(),
         nodes: informers.nodes.clone(),
         pools: informers.of(&address_pools()),
+        egress_policies: informers.of(&Collection::of(
+            skep_pools::GROUP,
+            skep_pools::VERSION,
+            skep_pools::EGRESS_POLICIES,
+        )),
         events: Recorder::start(client.clone(), crate::LOAD_BALANCER, ""),
         client,
         mode: context.config.load_balancer,
@@ -136,13 +142,16 @@ pub(crate) fn start(context: &Context) {
         if note(&known, change.old.as_deref(), change.new.as_deref()) { all() } else { Vec::new() }
     });
     enqueue(&controller.pools, &queue, move |_| all());
+    enqueue(&controller.egress_policies, &queue, move |_| all());
     let pools = controller.pools.clone();
     enqueue(&controller.nodes, &queue, move |change| {
         if pools.count() > 0 && concerns(change, addresses_of_node) { all() } else { Vec::new() }
     });
-    let (pools, waiting) = (controller.pools.clone(), queue.clone());
+    let (pools, egress, waiting) =
+        (controller.pools.clone(), controller.egress_policies.clone(), queue.clone());
     tokio::spawn(async move {
         pools.synced().await;
+        egress.synced().await;
         all().into_iter().for_each(|key| waiting.add(key));
     });
     if mode == LoadBalancer::Nodes {
@@ -188,7 +197,7 @@ impl Controller {
         if !self.writes.observed(&all, &self.services) {
             return Ok(Some(CACHE_RETRY));
         }
-        let knows_pools = self.pools.is_synced();
+        let knows_pools = self.pools.is_synced() && self.egress_policies.is_synced();
         let services = {
             let known = self.known.lock();
             if self.pools.count() == 0 && !known.values().any(|(_, service)| service.is_balanced) {
@@ -200,7 +209,12 @@ impl Controller {
             services.iter().map(|(key, (revision, _))| (key.clone(), *revision)).collect();
         let services: BTreeMap<Key, Service> =
             services.into_iter().map(|(key, (_, service))| (key, service)).collect();
-        let cluster = self.cluster(&services);
+        let mut cluster = self.cluster(&services);
+        self.report_overlaps(&cluster);
+        for policy in self.egress_policies.list().iter().filter_map(|policy| EgressPolicy::of(policy)) {
+            let owner = |ip: &IpAddr| (*ip, format!("the EgressPolicy {}", policy.name));
+            cluster.reserved.extend(policy.addresses.iter().map(owner));
+        }
         let Plan { nodes, pools, usage } = plan(self.mode, &services, &cluster);
         // Otherwise Services would lose their addresses at the start.
         let pools = pools.iter().filter(|_| knows_pools).map(|decision| (decision, POOL_MANAGER));
@@ -208,7 +222,6 @@ impl Controller {
         let problems: HashMap<&Key, &Problem> =
             decisions.iter().filter_map(|(now, _)| Some((&now.service, now.problem.as_ref()?))).collect();
         self.reported.lock().retain(|key, problem| problems.get(key).is_some_and(|now| **now == *problem));
-        self.report_overlaps(&cluster);
         let (mut next, mut failed) = (None::<Duration>, None);
         for (decision, manager) in decisions {
             if let Some(delay) = self.report(decision) {

@@ -9,6 +9,7 @@ async fn controller(api: &Arc<Api>, mode: LoadBalancer) -> Controller {
         slices: api.informer("endpointslices").await,
         nodes: api.informer("nodes").await,
         pools: api.informer("addresspools").await,
+        egress_policies: api.informer("egresspolicies").await,
         events: Recorder::start(api.clone(), "test", ""),
         mode,
         server_addresses: vec![IpAddr::from([192, 0, 2, 2])],

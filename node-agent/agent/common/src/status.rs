@@ -29,6 +29,8 @@ pub enum Subject {
     Announcements,
     /// Sessions with BGP routers.
     Bgp,
+    /// Egress addresses.
+    Egress,
     /// Removal of expired conntrack entries.
     Connections,
     /// Resources for new connections that are exhausted.
@@ -37,6 +39,8 @@ pub enum Subject {
     Policies,
     /// DNS names in network policies.
     Domains,
+    /// The names that pods may look up.
+    Lookups,
     /// Who has the port of the node's DNS server.
     DnsPort,
     /// Sockets connected to removed endpoints.
@@ -102,7 +106,8 @@ impl Subject {
             Self::Connections => "connections",
             Self::Capacity => "capacity",
             Self::Policies => "network policies",
-            Self::Domains => "domain names",
+            Self::Egress => "egress addresses",
+            Self::Domains | Self::Lookups => "domain names",
             Self::DnsPort => "dns",
             Self::Sockets => "sockets",
             Self::SocketScope => "socket scope",

@@ -15,8 +15,12 @@ use tokio::sync::watch;
 pub(super) struct Purpose {
     /// Namespace and name of its Services; none for the API servers.
     pub(super) services: Vec<(String, String)>,
+    /// The names of its EgressPolicies.
+    pub(super) egress_policies: Vec<String>,
     /// Whether this node offers it to BGP peers.
     pub(super) is_routed: bool,
+    /// Whether this node holds it as an egress address.
+    pub(super) is_held: bool,
 }
 
 #[derive(Default)]
@@ -66,7 +70,8 @@ impl Holders {
                     .iter()
                     .map(|(namespace, name)| format!("{namespace}/{name}"))
                     .collect(),
-                held: status.is_held,
+                egress_policies: purpose.egress_policies.clone(),
+                held: status.is_held || purpose.is_held,
                 routed: purpose.is_routed,
                 holder: status.holder.map(|mac| mac.to_string()),
                 stranger: status.stranger.map(|mac| mac.to_string()),

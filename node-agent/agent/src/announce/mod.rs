@@ -1,10 +1,10 @@
-//! The addresses of load balancers and of the API servers on this node: which of them it wants, for the election of their holders
+//! The addresses of load balancers, of EgressPolicies and of the API servers on this node: which of them it wants, for the election of their holders
 //! ([`skep_announce`]) and for BGP.
 
 mod holders;
 mod plan;
 
-pub(crate) use plan::Served;
+pub(crate) use plan::{ForEgress, Served};
 
 use crate::dataplane::DataplaneHandle;
 use crate::status::AgentStatus;
@@ -14,7 +14,8 @@ use holders::{Holders, Purpose};
 use skep_announce::{Announcer, Interest, Wish};
 use skep_client::{Client, Collection, Informer, ListOptions, Recorder};
 use skep_dataplane::ServiceView;
-use skep_pools::Pool;
+use skep_object::Object;
+use skep_pools::{BgpPeer, EgressPolicy, Pool};
 use skep_reports::AddressReport;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -42,7 +43,12 @@ pub(crate) struct Cluster {
     pub(crate) node: Informer,
     /// Its name.
     pub(crate) name: String,
+    /// Whether it has Skep's pod network, and so egress addresses.
+    pub(crate) has_pods: bool,
 }
+
+/// A BGP peer with which this node has a session, and how long it keeps the node's routes without an agent.
+pub(crate) type Router = (Arc<BgpPeer>, Duration);
 
 /// What the addresses follow, besides the API's objects. Nothing is removed before all of it is known.
 #[derive(Clone, Default)]
@@ -51,6 +57,8 @@ struct Inputs {
     services: Option<ServiceView>,
     api: Option<Vec<ApiAddress>>,
     is_shutting_down: bool,
+    /// The egress addresses that this node holds, with their terms.
+    held: BTreeMap<IpAddr, u32>,
 }
 
 /// The addresses of this node; clones refer to the same ones.
@@ -59,6 +67,8 @@ pub(crate) struct Addresses {
     inputs: watch::Sender<Inputs>,
     served: watch::Sender<Option<Arc<Vec<Served>>>>,
     api: watch::Sender<Vec<ApiAddress>>,
+    egress: watch::Sender<Option<Vec<ForEgress>>>,
+    routers: watch::Sender<Vec<Router>>,
     holders: Holders,
 }
 
@@ -73,15 +83,54 @@ impl Addresses {
         let events = Recorder::start(cluster.client.clone(), "skep-agent", &cluster.name);
         let holders = Holders::new(&cluster.name, cluster.services.clone(), events, status);
         let announcer = Announcer::spawn(dataplane.0.clone(), Box::new(holders.clone()))?;
-        let (inputs, served, api) = Default::default();
-        let addresses = Self { inputs, served, api, holders };
-        let pools = Collection::of(skep_pools::GROUP, skep_pools::VERSION, skep_pools::POOLS);
-        let pools = optional::follow(cluster.client.clone(), pools, ListOptions::default());
-        tasks::spawn(addresses.clone().follow(announcer, pools, uplinks, cluster));
+        let (inputs, served, api, egress, routers) = Default::default();
+        let addresses = Self { inputs, served, api, egress, routers, holders };
+        // Routers must not lose the routes of a holder when its agent restarts.
+        let held = if cluster.has_pods {
+            dataplane.0.egress_addresses().and_then(|map| map.held())
+        } else {
+            Ok(BTreeMap::new())
+        };
+        addresses.set_held(held.map_err(std::io::Error::other)?);
+        let follow = |resource| {
+            let collection = Collection::of(skep_pools::GROUP, skep_pools::VERSION, resource);
+            optional::follow(cluster.client.clone(), collection, ListOptions::default())
+        };
+        let policies = if cluster.has_pods {
+            follow(skep_pools::EGRESS_POLICIES)
+        } else {
+            watch::channel(Some(Arc::default())).1
+        };
+        tasks::spawn(addresses.clone().follow(
+            announcer,
+            [follow(skep_pools::POOLS), policies],
+            uplinks,
+            cluster,
+        ));
         Ok(addresses)
     }
 
-    /// The addresses of Services; `None` until Services and pools are known.
+    /// The addresses of EgressPolicies; `None` until these and the pools are known.
+    pub(crate) fn egress(&self) -> watch::Receiver<Option<Vec<ForEgress>>> {
+        self.egress.subscribe()
+    }
+
+    /// Sets the egress addresses that this node holds, with their terms.
+    pub(crate) fn set_held(&self, held: BTreeMap<IpAddr, u32>) {
+        self.inputs.send_if_modified(|inputs| std::mem::replace(&mut inputs.held, held) != inputs.held);
+    }
+
+    /// Sets the BGP peers with which there is a session.
+    pub(crate) fn set_routers(&self, routers: Vec<Router>) {
+        self.routers.send_replace(routers);
+    }
+
+    /// How long all routers that get the addresses of a pool keep them without an agent; none without a session.
+    pub(crate) fn routed_for(&self, pool: &Pool) -> Option<Duration> {
+        self.routers.borrow().iter().filter(|(peer, _)| peer.gets(pool)).map(|(_, kept_for)| *kept_for).min()
+    }
+
+    /// The addresses of pools that this node serves; `None` until Services, EgressPolicies and pools are known.
     pub(crate) fn served(&self) -> watch::Receiver<Option<Arc<Vec<Served>>>> {
         self.served.subscribe()
     }
@@ -143,22 +192,27 @@ impl Addresses {
     async fn follow(
         self,
         announcer: Announcer,
-        mut pools: optional::Objects,
+        [mut pools, mut policies]: [optional::Objects; 2],
         mut uplinks: watch::Receiver<Uplinks>,
         cluster: Cluster,
     ) {
         let (mut inputs, mut own) = (self.inputs.subscribe(), cluster.node.subscribe());
         let mut wished = None;
         loop {
-            let Inputs { services, api, is_shutting_down } = inputs.borrow_and_update().clone();
-            let known: Option<Vec<_>> = pools
-                .borrow_and_update()
-                .as_ref()
-                .map(|all| all.iter().filter_map(|pool| Pool::of(pool)).collect());
+            let Inputs { services, api, is_shutting_down, held } = inputs.borrow_and_update().clone();
+            let (known, was_synced) = (parsed(&mut pools, Pool::of), cluster.node.is_synced());
             let own_node = cluster.node.get("", &cluster.name).filter(|_| !is_shutting_down);
-            let served = services
-                .zip(known)
-                .map(|(view, pools)| Arc::new(plan::served(&view, &pools, own_node.as_deref())));
+            let egress = parsed(&mut policies, EgressPolicy::of).zip(known.as_ref()).filter(|_| was_synced);
+            let egress = egress.map(|(policies, pools)| {
+                plan::for_egress(&policies, pools, &cluster.name, own_node.as_deref())
+            });
+            let served = services.zip(known).zip(egress.as_ref()).map(|((view, pools), egress)| {
+                let mut served = plan::served(&view, &pools, own_node.as_deref());
+                // A Service can name any address of a pool as an external one.
+                served.retain(|served| egress.iter().all(|one| one.address != served.address));
+                served.extend(egress.iter().filter_map(|one| one.served(held.get(&one.address).copied())));
+                Arc::new(served)
+            });
             let are_all = served.is_some() && api.is_some();
             let mut api = api.unwrap_or_default();
             api.iter_mut().for_each(|address| address.is_ready &= !is_shutting_down);
@@ -169,23 +223,39 @@ impl Addresses {
                 &uplinks.borrow_and_update(),
                 cluster.nodes.count(),
             );
-            if wished.as_ref().is_none_or(|(known, were_all)| *known != all || *were_all != are_all) {
-                self.holders.set_purposes(
-                    all.iter().map(|(address, (_, purpose))| (*address, purpose.clone())).collect(),
-                );
-                announcer.set(all.iter().map(|(address, (wish, _))| (*address, *wish)).collect(), are_all);
-                wished = Some((all, are_all));
+            let mut purposes: BTreeMap<_, _> =
+                all.iter().map(|(address, (_, purpose))| (*address, purpose.clone())).collect();
+            for ForEgress { address, policies, .. } in egress.iter().flatten() {
+                let purpose = purposes.entry(*address).or_default();
+                (purpose.egress_policies, purpose.is_held) = (policies.clone(), held.contains_key(address));
             }
+            self.holders.set_purposes(purposes);
+            let wishes = (
+                all.into_iter().map(|(address, (wish, _))| (address, wish)).collect::<BTreeMap<_, _>>(),
+                are_all,
+            );
+            if wished.as_ref() != Some(&wishes) {
+                announcer.set(wishes.0.clone(), are_all);
+                wished = Some(wishes);
+            }
+            self.egress.send_if_modified(|known| std::mem::replace(known, egress) != *known);
             self.served.send_if_modified(|known| std::mem::replace(known, served) != *known);
             self.api.send_if_modified(|known| std::mem::replace(known, api) != *known);
             tokio::select! {
                 _ = inputs.changed() => {}
                 Ok(()) = pools.changed() => {}
+                Ok(()) = policies.changed() => {}
+                () = cluster.node.synced(), if !was_synced => {}
                 Ok(()) = uplinks.changed() => {}
                 Some(_) = own.recv() => {}
             }
         }
     }
+}
+
+/// The valid ones of some objects, once they are known.
+fn parsed<T>(objects: &mut optional::Objects, parse: fn(&Object) -> Option<Arc<T>>) -> Option<Vec<Arc<T>>> {
+    objects.borrow_and_update().as_ref().map(|all| all.iter().filter_map(|object| parse(object)).collect())
 }
 
 /// What the node wants to do about each address, and what that is for.
@@ -196,10 +266,20 @@ fn wishes(
     nodes: usize,
 ) -> BTreeMap<IpAddr, (Wish, Purpose)> {
     let of_services =
-        served.iter().map(|Served { address, pool, interest, attracts, services, nodes: few }| {
+        served.iter().map(|Served { address, pool, interest, attracts, services, nodes: few, .. }| {
             let link = plan::link(&uplinks.segments, &pool.interfaces, *address).filter(|_| pool.layer2);
             let wish = Wish { interest: *interest, link, nodes: few.map_or(nodes, |few| few.min(nodes)) };
-            (*address, (wish, Purpose { services: services.clone(), is_routed: pool.bgp && *attracts }))
+            (
+                *address,
+                (
+                    wish,
+                    Purpose {
+                        services: services.clone(),
+                        is_routed: pool.bgp && *attracts,
+                        ..Purpose::default()
+                    },
+                ),
+            )
         });
     let of_servers = api.iter().map(|&ApiAddress { address, is_ready }| {
         let interest = if is_ready { Interest::Willing } else { Interest::None };

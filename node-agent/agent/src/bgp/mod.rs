@@ -6,7 +6,7 @@
 mod plan;
 
 use crate::agent::Agent;
-use crate::announce::{ApiAddress, Served};
+use crate::announce::{Addresses, ApiAddress, Served};
 use crate::dataplane::DataplaneHandle;
 use crate::optional::{self, Objects};
 use crate::status::{AgentStatus, Subject};
@@ -56,6 +56,7 @@ pub(crate) fn spawn(agent: &Agent, exit: &Exit) {
             ListOptions::default(),
         ),
         secret: None,
+        addresses: agent.addresses.clone(),
         served: agent.addresses.served(),
         api: agent.addresses.api(),
         dataplane: agent.dataplane.clone(),
@@ -75,6 +76,7 @@ struct Sessions {
     peers: Objects,
     /// The Secret with the passwords, which is read once a peer of this node needs one.
     secret: Option<Objects>,
+    addresses: Addresses,
     served: watch::Receiver<Option<Arc<Vec<Served>>>>,
     api: watch::Receiver<Vec<ApiAddress>>,
     dataplane: DataplaneHandle,
@@ -98,6 +100,7 @@ impl Sessions {
             _ = reset => true,
         };
         if is_final || !self.plan.peers.is_empty() && host::is_stopping().await {
+            self.addresses.set_routers(Vec::new());
             self.speaker.withdraw().await;
             self.status.set_bgp(Vec::new());
             let problem = "all routes were withdrawn after SIGUSR1: restart the agent to announce them again";
@@ -112,6 +115,7 @@ impl Sessions {
             self.apply().await;
             loop {
                 let (sessions, problems) = self.plan.report(|address| self.speaker.state(address));
+                self.addresses.set_routers(self.plan.routers(&sessions));
                 self.status.set_bgp(sessions);
                 self.status.set_problems(Subject::Bgp, problems);
                 let secret_changed = async { self.secret.as_mut()?.changed().await.ok() };

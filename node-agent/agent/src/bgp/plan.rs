@@ -1,16 +1,17 @@
 //! Pure: which routes go to which peer, and what is reported about the sessions.
 
-use crate::announce::{ApiAddress, Served};
+use crate::announce::{ApiAddress, Router, Served};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 use skep_base::cidr::IpNet;
-use skep_bgp::{Announcement, Communities, Family, MAX_PASSWORD, Peer, Routes, State};
+use skep_bgp::{Announcement, Attributes, Family, MAX_PASSWORD, Peer, Routes, State};
 use skep_pools::{BgpPeer, Community, PASSWORDS_NAME, PASSWORDS_NAMESPACE};
 use skep_reports::BgpSession;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// What a node can announce.
 pub(super) struct Destinations<'a> {
@@ -88,6 +89,17 @@ impl Plan {
         self.peers.iter().flat_map(|(object, _)| &object.no_snat).map(IpNet::trunc).collect()
     }
 
+    /// The peers among these sessions, which are those of [`Self::report`], that are established.
+    pub(super) fn routers(&self, sessions: &[BgpSession]) -> Vec<Router> {
+        let established = self.peers.iter().zip(sessions).filter(|(_, session)| session.is_established());
+        let kept_for = |peer: &BgpPeer, is_graceful: bool| {
+            Duration::from_secs(if is_graceful { peer.restart_seconds.into() } else { 0 })
+        };
+        established
+            .map(|((peer, _), session)| (peer.clone(), kept_for(peer, session.graceful_restart)))
+            .collect()
+    }
+
     /// The sessions and all problems, given the state of the session with each address.
     pub(super) fn report(
         &self,
@@ -142,8 +154,12 @@ fn password(secret: &Value, key: &str) -> Result<Vec<u8>, String> {
 }
 
 fn routes(peer: &BgpPeer, destinations: &Destinations<'_>) -> Routes {
-    let with = |more: &[Community]| {
-        let mut all = Communities::default();
+    let with = |more: &[Community], term: Option<u32>| {
+        // The router keeps the route of a lost holder until its session ends, so that of the next one must be better.
+        let mut all = Attributes {
+            metric: term.map(|term| (u32::MAX - 1).saturating_sub(term)),
+            ..Attributes::default()
+        };
         for community in peer.communities.iter().chain(more) {
             match *community {
                 Community::Standard(number) => all.standard.insert(number),
@@ -152,12 +168,11 @@ fn routes(peer: &BgpPeer, destinations: &Destinations<'_>) -> Routes {
         }
         Arc::new(all)
     };
-    let (mut routes, mut of_pools, own) = (Routes::new(), BTreeMap::new(), with(&[]));
-    let is_for_peer = |name: &String| peer.pools.is_empty() || peer.pools.contains(name);
-    let served = destinations.served.iter().filter(|served| served.attracts && served.pool.bgp);
-    for Served { address, pool, .. } in served.filter(|served| is_for_peer(&served.pool.name)) {
-        let communities = of_pools.entry(&pool.name).or_insert_with(|| with(&pool.communities));
-        routes.insert((*address).into(), communities.clone());
+    let (mut routes, mut of_pools, own) = (Routes::new(), BTreeMap::new(), with(&[], None));
+    let served = destinations.served.iter().filter(|served| served.attracts && peer.gets(&served.pool));
+    for Served { address, pool, term, .. } in served {
+        let attributes = of_pools.entry((&pool.name, term)).or_insert_with(|| with(&pool.communities, *term));
+        routes.insert((*address).into(), attributes.clone());
     }
     let api = destinations.api.iter().filter(|api| api.is_ready && peer.announce_api);
     let api = api.map(|api| IpNet::from(api.address));

@@ -10,7 +10,7 @@ pub(crate) use choice::HostRouting;
 
 use crate::addresses::subnet;
 use crate::dataplane::DataplaneHandle;
-use crate::routes::TUNNEL_NAMES;
+use crate::routes::{TUNNEL_NAMES, egress_link};
 use crate::status::{AgentStatus, Subject};
 use crate::uplink::Uplinks;
 use changes::RuleChanges;
@@ -224,7 +224,7 @@ impl Firewall {
     /// The names of the uplinks and of the tunnels.
     fn interfaces(&self) -> Vec<String> {
         let mut interfaces = self.uplinks.borrow().names.clone();
-        interfaces.extend(TUNNEL_NAMES.map(str::to_owned));
+        interfaces.extend(TUNNEL_NAMES.into_iter().chain([egress_link::NAME]).map(str::to_owned));
         interfaces
     }
 

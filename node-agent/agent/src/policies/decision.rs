@@ -2,11 +2,12 @@
 
 use super::Policies;
 use serde_json::json;
+use skep_abi::policy::node;
 use skep_dataplane::PodAttachment;
-use skep_dataplane::trace::{PodConnection, Ruling, table_ruling};
+use skep_dataplane::trace::{Direction, PodConnection, Ruling, table_ruling};
 use skep_object::Object;
 use skep_policy::api::{ClusterPolicy, ClusterTier};
-use skep_policy::{Cluster, LocalPod, REPORT_ONLY, compile};
+use skep_policy::{Cluster, Connection, LocalPod, Party, REPORT_ONLY, Verdicts, compile};
 use skep_views::View as _;
 use std::sync::Arc;
 
@@ -21,6 +22,8 @@ pub(crate) enum Decision {
     Deny(Vec<String>),
     /// A ClusterNetworkPolicy with this name denies it, by the rule with this name or else this number, which begins at 1.
     Forbid { policy: String, rule: String },
+    /// The same for a NodePolicy.
+    Guard { policy: String, rule: String },
 }
 
 impl Policies {
@@ -35,6 +38,7 @@ impl Policies {
         connection: &PodConnection,
         with_reports: bool,
     ) -> Result<Decision, String> {
+        let place = Some(interface.ifindex).filter(|key| *key >= node::HOST);
         let cluster = {
             let state = self.0.state.lock();
             if let Some(missing) = state.missing() {
@@ -42,10 +46,39 @@ impl Policies {
             }
             Cluster { enforces_all: with_reports, ..state.cluster_of(interface) }
         };
+        if let Some(denial) = of_nodes(&cluster, connection, place) {
+            return Ok(denial);
+        }
         let unknown = || "the API server has not sent the Pod".to_owned();
         let pod = cluster.local.first().filter(|pod| pod.pod.is_some()).ok_or_else(unknown)?;
         Ok(decide(&cluster, pod, connection))
     }
+}
+
+/// The NodePolicy that denies a connection of the first pod, or one from outside to a `place` of the node.
+fn of_nodes(cluster: &Cluster, connection: &PodConnection, place: Option<u32>) -> Option<Decision> {
+    cluster.node_policies.first()?;
+    let own = Party { address: connection.pod, pod: cluster.local.first()?.pod.as_deref(), domain: None };
+    let other = Party { address: connection.peer, pod: None, domain: None };
+    let (client, server) = match (place, connection.direction) {
+        (Some(_), _) => (other, own),
+        // A DNS server on a node counts as a pod.
+        (None, Direction::Egress)
+            if !cluster
+                .dns
+                .iter()
+                .any(|dns| (dns.address, dns.port) == (connection.peer, connection.port)) =>
+        {
+            (own, other)
+        }
+        (None, _) => return None,
+    };
+    let verdicts =
+        Verdicts::new(&Cluster { policies: Vec::new(), cluster_policies: Vec::new(), ..cluster.clone() });
+    let connection =
+        Connection { client, server, protocol: connection.protocol.number(), port: connection.port };
+    let (policy, rule) = verdicts.node_refusal(&connection, place)?;
+    Some(Decision::Guard { policy: policy.to_owned(), rule: rule.to_owned() })
 }
 
 /// A connection, and what policies for it are compiled with.

@@ -2,15 +2,17 @@
 
 use super::Shared;
 use super::resolve::DomainFile;
-use super::state::{Interface, State, domain_watch};
+use super::state::{Interface, State, domain_watch, lookup_limits};
 use crate::status::{AgentStatus, Subject};
 use futures::FutureExt as _;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use skep_client::Reference;
-use skep_dataplane::{AttachedPod, Dataplane, Error, PodAttachment, PolicyRoom, PolicyTables, Result};
+use skep_dataplane::{
+    AttachedPod, Dataplane, EgressRules, Error, PodAttachment, PolicyRoom, PolicyTables, Result,
+};
 use skep_policy::{Compiler, LocalPod, Origin, Refused};
-use skep_reports::{DomainWatch, PolicyReport};
+use skep_reports::{DomainWatch, LookupLimit, PolicyReport};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -39,6 +41,10 @@ pub(super) trait PolicyWriter: Send + Sync + 'static {
     fn sync_policies(&self, tables: &PolicyTables, active: bool) -> Result<skep_dataplane::PolicyReport>;
     /// See [`Dataplane::connected_peers`].
     fn connected_peers(&self) -> Result<BTreeSet<IpAddr>>;
+    /// See [`Dataplane::sync_egress_rules`].
+    fn sync_egress_rules(&self, rules: &EgressRules) -> Result<()>;
+    /// See [`Dataplane::has_egress_rules`].
+    fn has_egress_rules(&self) -> bool;
 }
 
 impl PolicyWriter for Dataplane {
@@ -61,6 +67,14 @@ impl PolicyWriter for Dataplane {
     fn connected_peers(&self) -> Result<BTreeSet<IpAddr>> {
         Dataplane::connected_peers(self)
     }
+
+    fn sync_egress_rules(&self, rules: &EgressRules) -> Result<()> {
+        Dataplane::sync_egress_rules(self, rules)
+    }
+
+    fn has_egress_rules(&self) -> bool {
+        Dataplane::has_egress_rules(self)
+    }
 }
 
 /// The pods whose policies are in force.
@@ -72,6 +86,8 @@ pub(super) struct Enforced {
     pub(super) unknown: BTreeSet<u32>,
     /// The addresses of DNS names are those after this number of changes.
     pub(super) domain_changes: u64,
+    /// The names that the pods of these interfaces may look up, which the DNS server may not know yet.
+    pub(super) limits: BTreeMap<u32, LookupLimit>,
     /// Why later changes are not in force.
     pub(super) failure: Option<String>,
 }
@@ -142,7 +158,7 @@ impl Enforcer {
         // Read first: later changes cause another update.
         let interface_changes = state.lock().interface_changes;
         let attached = self.attached(interface_changes)?;
-        let (cluster, domain_changes, unsaved) = {
+        let (cluster, egress, policies, domain_changes, unsaved) = {
             let mut state = state.lock();
             state.set_attached(&attached);
             if state.missing().is_some() {
@@ -151,14 +167,16 @@ impl Enforcer {
             self.interfaces = state.interfaces(attached, &self.interfaces);
             let changes = state.domains.changes;
             let unsaved = (changes != self.saved_changes).then(|| state.domains.saved(now));
-            (state.cluster(&self.interfaces), changes, unsaved)
+            (state.cluster(&self.interfaces), state.egress(), state.policy_count(), changes, unsaved)
         };
         // First, because the next agent removes addresses from the maps that it does not know.
         let failure = unsaved.and_then(|domains| self.domain_file.save(&domains).err());
         if failure.is_none() {
             self.saved_changes = domain_changes;
         }
-        let policies = cluster.policies.len() + cluster.cluster_policies.len();
+        // New pods stay closed until the tables are written, so their first packet has its address.
+        let (egress_rules, egress_problems) = egress.rules(&cluster);
+        self.dataplane.sync_egress_rules(&egress_rules)?;
         let is_active = policies > 0;
         if self.written.is_none() {
             self.compiler.resume(self.dataplane.policy_tables());
@@ -169,7 +187,7 @@ impl Enforcer {
             self.refusals_until = now + began.elapsed() * (1 + PAUSE);
         }
         state.lock().of_pods = update.policies;
-        update.problems.extend(failure);
+        update.problems.extend(failure.into_iter().chain(egress_problems).chain(state.lock().invalid()));
         let written = Some((is_active, interface_changes));
         let mut steps = update.steps;
         if steps.is_empty() && self.written != written {
@@ -203,11 +221,12 @@ impl Enforcer {
         let unknown = cluster.local.iter().filter(|pod| is_active && !is_known(pod));
         let unknown = unknown.map(|pod| pod.ifindex).collect();
         let watch = domain_watch(&update.domains, &self.interfaces);
+        let limits = lookup_limits(&update.domains, &self.interfaces);
         let domains = &mut state.lock().domains;
         domains.owners = update.domains.patterns;
         update.refused.extend(domains.displaced());
         Ok(Some(Outcome {
-            enforced: Enforced { interface_changes, unknown, domain_changes, failure: None },
+            enforced: Enforced { interface_changes, unknown, domain_changes, limits, failure: None },
             watch,
             policies,
             isolated: if is_active { update.isolated } else { 0 },
@@ -222,6 +241,16 @@ impl Enforcer {
             too_large,
         }))
     }
+}
+
+/// One limit for all clients with the same names.
+fn joined<'a>(limits: impl Iterator<Item = &'a LookupLimit>) -> Vec<LookupLimit> {
+    let mut clients: BTreeMap<_, BTreeSet<IpAddr>> = BTreeMap::new();
+    limits.for_each(|limit| clients.entry(&limit.patterns).or_default().extend(&limit.clients));
+    clients
+        .into_iter()
+        .map(|(patterns, clients)| LookupLimit { clients, patterns: patterns.clone() })
+        .collect()
 }
 
 fn reference(policy: &Origin) -> Reference {
@@ -295,6 +324,8 @@ impl Shared {
                         found.push(error.to_string());
                         retry = Some(RETRY_FULL);
                     }
+                    let limits = Some(joined(outcome.enforced.limits.values()));
+                    self.limits.send_if_modified(|known| std::mem::replace(known, limits) != *known);
                     self.enforced.send_replace(outcome.enforced);
                     self.watch_domains(outcome.watch);
                 }

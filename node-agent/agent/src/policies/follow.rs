@@ -1,7 +1,7 @@
 //! Follows the policies and what they refer to.
 
 use super::Shared;
-use super::state::{Needs, Source, State};
+use super::state::{Needs, Source};
 use crate::collected::in_pages;
 use crate::optional::is_refusal;
 use futures::StreamExt as _;
@@ -16,7 +16,7 @@ use tokio::sync::watch;
 /// all pods again would delay the new ones.
 const KEPT_FOR: Duration = Duration::from_secs(60);
 
-/// Interval between searches for the kind ClusterNetworkPolicy, until it is installed.
+/// Interval between searches for an optional kind, until it is installed.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Waits until the policies need a source, or do not need it any more.
@@ -86,11 +86,13 @@ impl Shared {
             }
             refusals += 1;
             current = (current + 1) % followers.len();
-            if *source == Source::ClusterPolicies && status.code == 404 {
+            let (is_optional, is_used) = (Source::OPTIONAL.contains(source), self.state.lock().uses(source));
+            // An older server gives nodes no rights for Skep's own kinds.
+            let is_unknown_to_server = *source != Source::ClusterPolicies && !is_used;
+            if is_optional && (status.code == 404 || is_unknown_to_server) {
                 // A server that has just started may not know the definition yet, so known policies stay until the next answer.
-                let is_certain = refusals > 1 || !self.state.lock().has_cluster_policies();
-                if is_certain {
-                    self.cluster_changed(State::set_no_cluster_policies);
+                if refusals > 1 || !is_used {
+                    self.cluster_changed(|state| state.set_absent(source));
                     tokio::time::sleep(SEARCH_INTERVAL).await;
                 }
             } else if refusals >= followers.len() {

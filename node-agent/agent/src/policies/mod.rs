@@ -6,8 +6,10 @@
 
 mod decision;
 mod domains;
+mod egress;
 mod enforce;
 mod follow;
+mod lookups;
 mod objects;
 mod pods;
 mod refusals;
@@ -17,6 +19,7 @@ mod state;
 mod tests;
 
 pub(crate) use decision::Decision;
+pub(crate) use egress::{Assignment, Lack};
 pub(crate) use pods::AnySource;
 pub(crate) use resolve::{DOMAIN_FILE, DomainSettings};
 
@@ -31,9 +34,9 @@ use parking_lot::Mutex;
 use resolve::DomainFile;
 use skep_base::cidr::IpNet;
 use skep_client::{Client, Collection, CollectionUpdate, Informer, Recorder};
-use skep_dataplane::PolicyTables;
 use skep_dataplane::trace::Direction;
-use skep_reports::{DomainWatch, PolicyReport};
+use skep_dataplane::{PodAttachment, PolicyTables};
+use skep_reports::{DomainWatch, LookupLimit, PolicyReport};
 use state::{Needs, Source, State};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -57,6 +60,9 @@ struct Shared {
     urgent: Notify,
     needs: watch::Sender<Needs>,
     watched: watch::Sender<DomainWatch>,
+    /// The names that pods may look up, once they are known, and those that the DNS server has confirmed.
+    limits: watch::Sender<Option<Vec<LookupLimit>>>,
+    applied_limits: watch::Sender<Vec<LookupLimit>>,
     enforced: watch::Sender<Enforced>,
     /// For Events of policies for which the node has no room.
     events: Option<Recorder>,
@@ -73,6 +79,8 @@ impl Default for Shared {
             urgent: Notify::new(),
             needs: watch::channel(Needs::default()).0,
             watched: watch::channel(DomainWatch::default()).0,
+            limits: watch::Sender::default(),
+            applied_limits: watch::Sender::default(),
             enforced: watch::channel(Enforced::default()).0,
             events: None,
             refusals: Mutex::default(),
@@ -123,6 +131,12 @@ impl Policies {
             .collect()
     }
 
+    /// What the EgressPolicies say about a destination of the pod with this interface.
+    pub(crate) fn egress_assignment(&self, interface: PodAttachment, to: IpAddr) -> Option<Assignment> {
+        let state = self.0.state.lock();
+        state.egress().assignment(&state.cluster_of(interface), to)
+    }
+
     /// Waits until the policies of the pod with this interface are in force; does not wait if there are no policies.
     ///
     /// # Errors
@@ -147,6 +161,12 @@ impl Shared {
         self.state.lock().addresses.clone_from(&node);
         self.state.lock().domains = domain_file.load(self.began.elapsed());
         tasks::spawn(self.clone().follow_domains(domains.server, node.clone(), status.clone()));
+        let guards_node = dataplane.policy_tables().pods.contains_key(&skep_abi::policy::node::HOST);
+        let in_force =
+            [(Source::EgressPolicies, dataplane.has_egress_rules()), (Source::NodePolicies, guards_node)];
+        self.state.lock().in_force =
+            in_force.into_iter().filter_map(|(source, is_in_force)| is_in_force.then_some(source)).collect();
+        tasks::spawn(self.clone().send_limits(domains.server, status.clone()));
         tasks::spawn(self.clone().expire_domains(dataplane.clone()));
         let shared = self.clone();
         pods.add_event_handler(move |change| shared.node_changed(|state| state.own_pod_changed(change)));
@@ -211,8 +231,25 @@ impl Shared {
         let includes_pod = |enforced: &Enforced| {
             enforced.interface_changes >= changes && !enforced.unknown.contains(&ifindex)
         };
-        if tokio::time::timeout(limit, enforced.wait_for(includes_pod)).await.is_ok() {
+        let mut is_limited = false;
+        let in_force = async {
+            let Some(own) =
+                enforced.wait_for(includes_pod).await.ok().and_then(|it| it.limits.get(&ifindex).cloned())
+            else {
+                return;
+            };
+            is_limited = true;
+            let has_pod = |limit: &LookupLimit| {
+                limit.clients.is_superset(&own.clients) && limit.patterns == own.patterns
+            };
+            // Cannot fail, because this has the sender.
+            let _ = self.applied_limits.subscribe().wait_for(|applied| applied.iter().any(has_pod)).await;
+        };
+        if tokio::time::timeout(limit, in_force).await.is_ok() {
             return Ok(());
+        }
+        if is_limited {
+            return Err("the node's DNS server has not confirmed which names the pod may look up".to_owned());
         }
         let missing = self.state.lock().missing();
         let why = missing.or_else(|| self.enforced.borrow().failure.clone());

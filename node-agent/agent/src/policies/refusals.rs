@@ -69,7 +69,9 @@ impl Policies {
             };
         };
         let search = || match self.decision(interface.clone(), &connection, is_reported) {
-            Ok(Decision::Forbid { policy, rule }) => Refusal { policies: vec![policy], rule },
+            Ok(Decision::Forbid { policy, rule } | Decision::Guard { policy, rule }) => {
+                Refusal { policies: vec![policy], rule }
+            }
             Ok(Decision::Deny(_)) => of_namespace,
             // The policies have changed since.
             _ => Refusal::default(),

@@ -1,6 +1,7 @@
 //! What policies are computed from, as far as it is known. Pure: no clock or I/O.
 
 use super::domains::DomainAddresses;
+use super::egress::Egress;
 use super::objects::{PeerScope, dns_servers, peer_scopes};
 use super::pods::{AnySource, OwnPod, Peer, SharedPods, by_address};
 use crate::collected::Collected;
@@ -10,10 +11,11 @@ use skep_dataplane::PodAttachment;
 use skep_object::{Object, Status};
 use skep_policy::api::NetworkPolicy;
 use skep_policy::{Cluster, DomainRules, Labels, LocalPod, Machine, PoliciesOfPods, Server, selects_nodes};
-use skep_reports::DomainWatch;
+use skep_pools::{EgressPolicy, Pool};
+use skep_reports::{DomainWatch, LookupLimit};
 use skep_views::View as _;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 /// Maximum number of namespaces whose pods are followed separately. Beyond that, one watch of all pods costs the server less.
@@ -27,6 +29,9 @@ const MAX_SELECTORS: usize = 1024;
 pub(super) enum Source {
     Policies,
     ClusterPolicies,
+    NodePolicies,
+    EgressPolicies,
+    Pools,
     Namespaces,
     /// With their labels, which the informer of the agent lacks.
     Nodes,
@@ -38,7 +43,10 @@ pub(super) enum Source {
 
 impl Source {
     /// Those that are followed without being among the [`Needs`].
-    pub(super) const ALWAYS: [Self; 2] = [Self::Policies, Self::ClusterPolicies];
+    pub(super) const ALWAYS: [Self; 4] =
+        [Self::Policies, Self::ClusterPolicies, Self::NodePolicies, Self::EgressPolicies];
+    /// Those that an API server may lack.
+    pub(super) const OPTIONAL: [Self; 3] = [Self::ClusterPolicies, Self::NodePolicies, Self::EgressPolicies];
 
     /// Where it is read: from the first collection that the API server has and permits.
     pub(super) fn collections(&self) -> Vec<Collection> {
@@ -46,6 +54,9 @@ impl Source {
             Self::Policies => vec![Collection::network_policies()],
             Self::ClusterPolicies => {
                 vec![Collection::cluster_network_policies()]
+            }
+            Self::NodePolicies | Self::EgressPolicies | Self::Pools => {
+                vec![Collection::of(skep_pools::GROUP, skep_pools::VERSION, self.name())]
             }
             Self::Namespaces => vec![Collection::core("namespaces")],
             Self::Nodes => vec![Collection::core("nodes")],
@@ -63,6 +74,9 @@ impl Source {
         match self {
             Self::Policies => "networkpolicies",
             Self::ClusterPolicies => "clusternetworkpolicies",
+            Self::NodePolicies => skep_pools::NODE_POLICIES,
+            Self::EgressPolicies => skep_pools::EGRESS_POLICIES,
+            Self::Pools => skep_pools::POOLS,
             Self::Namespaces => "namespaces",
             Self::Nodes => "nodes",
             Self::Peers | Self::PeersIn(_) => "the cluster's pods",
@@ -82,7 +96,7 @@ impl Source {
 /// What the policies of this node's pods refer to.
 pub(super) type Needs = BTreeSet<Source>;
 
-/// A policy of either kind.
+/// A policy of any kind.
 struct Policy {
     object: Arc<Object>,
     peers: Vec<PeerScope>,
@@ -114,10 +128,30 @@ pub(super) fn domain_watch(rules: &DomainRules, interfaces: &[Interface]) -> Dom
     DomainWatch { exempt: exempt.copied().collect(), patterns: rules.patterns.keys().cloned().collect() }
 }
 
+/// The names that the pod of each interface may look up, if it has such a limit.
+pub(super) fn lookup_limits(rules: &DomainRules, interfaces: &[Interface]) -> BTreeMap<u32, LookupLimit> {
+    let limit = |Interface { attachment, .. }: &Interface| {
+        let patterns = rules.limits.get(&attachment.ifindex)?.clone();
+        Some((
+            attachment.ifindex,
+            LookupLimit { clients: attachment.addresses.iter().copied().collect(), patterns },
+        ))
+    };
+    interfaces.iter().filter_map(limit).collect()
+}
+
 #[derive(Default)]
 pub(super) struct State {
     policies: Collected<Policy>,
     cluster_policies: Collected<Policy>,
+    node_policies: Collected<Policy>,
+    /// None for an invalid one, which only another API server stores.
+    egress_policies: Collected<Option<Arc<EgressPolicy>>>,
+    pools: Collected<Arc<Pool>>,
+    /// The sources of which an earlier agent has enforced policies.
+    pub(super) in_force: BTreeSet<Source>,
+    /// The API servers, by EndpointSlice.
+    api_servers: Collected<Vec<SocketAddr>>,
     namespaces: Collected<Arc<Labels>>,
     nodes: Collected<Arc<Machine>>,
     peers: BTreeMap<Source, Collected<Peer>>,
@@ -166,6 +200,13 @@ impl State {
                     has_nodes: selects_nodes(object),
                 })
             }),
+            Source::NodePolicies => self.node_policies.apply(update, |object| {
+                Some(Policy { object: object.clone(), peers: Vec::new(), has_nodes: true })
+            }),
+            Source::EgressPolicies => {
+                self.egress_policies.apply(update, |object| Some(EgressPolicy::of(object)))
+            }
+            Source::Pools => self.pools.apply(update, |object| Pool::of(object)),
             Source::Nodes => self
                 .nodes
                 .apply(update, |object| Some(Arc::new(Machine::read(object).seen_from(&self.addresses)))),
@@ -183,25 +224,37 @@ impl State {
         differs || was_refused
     }
 
-    /// Records that the kind ClusterNetworkPolicy is not installed.
-    pub(super) fn set_no_cluster_policies(&mut self) -> bool {
-        let was_refused = self.failures.remove(&Source::ClusterPolicies).is_some();
-        let differs = self.cluster_policies.set_absent();
+    /// Records that one of [`Source::OPTIONAL`] is not installed.
+    pub(super) fn set_absent(&mut self, source: &Source) -> bool {
+        let was_refused = self.failures.remove(source).is_some();
+        self.in_force.remove(source);
+        let differs = match source {
+            Source::NodePolicies => self.node_policies.set_absent(),
+            Source::EgressPolicies => self.egress_policies.set_absent(),
+            _ => self.cluster_policies.set_absent(),
+        };
         if differs {
             self.update_needs();
         }
         differs || was_refused
     }
 
-    pub(super) fn has_cluster_policies(&self) -> bool {
-        self.cluster_policies.len() > 0
+    /// Whether one of them has policies, as far as that is known.
+    pub(super) fn uses(&self, source: &Source) -> bool {
+        let known = match source {
+            Source::NodePolicies => self.node_policies.len(),
+            Source::EgressPolicies => self.egress_policies.len(),
+            _ => self.cluster_policies.len(),
+        };
+        known > 0 || !self.is_complete(source) && self.in_force.contains(source)
     }
 
     /// Removes what is not followed any more.
     pub(super) fn forget(&mut self, source: &Source) {
         match source {
             // Always followed.
-            Source::Policies | Source::ClusterPolicies => {}
+            Source::Policies | Source::ClusterPolicies | Source::NodePolicies | Source::EgressPolicies => {}
+            Source::Pools => self.pools = Collected::default(),
             Source::Namespaces => self.namespaces = Collected::default(),
             Source::Nodes => self.nodes = Collected::default(),
             Source::Peers | Source::PeersIn(_) => _ = self.peers.remove(source),
@@ -231,12 +284,35 @@ impl State {
 
     /// Applies a change of an EndpointSlice; `node` are the addresses of this node.
     pub(super) fn slice_changed(&mut self, change: &Change, node: &[IpAddr]) -> bool {
-        self.dns.change(change, |object| dns_servers(object, node))
+        let servers =
+            |object: &Arc<Object>| Some(skep_client::servers::addresses(std::slice::from_ref(object)));
+        let have_moved =
+            self.api_servers.change(change, |object| servers(object).filter(|all| !all.is_empty()));
+        self.dns.change(change, |object| dns_servers(object, node)) || have_moved
     }
 
-    /// Number of policies of both kinds.
+    /// Number of policies of all kinds.
     pub(super) fn policy_count(&self) -> usize {
-        self.policies.len() + self.cluster_policies.len()
+        self.policies.len()
+            + self.cluster_policies.len()
+            + self.node_policies.len()
+            + self.egress_policies.len()
+    }
+
+    /// What egress addresses are computed from.
+    pub(super) fn egress(&self) -> Egress {
+        Egress {
+            policies: self.egress_policies.values().flatten().cloned().collect(),
+            pools: self.pools.values().cloned().collect(),
+        }
+    }
+
+    /// The EgressPolicies that are invalid, in a sentence each.
+    pub(super) fn invalid(&self) -> impl Iterator<Item = String> {
+        let invalid = self.egress_policies.named().filter(|(_, policy)| policy.is_none());
+        invalid.map(|(name, _)| {
+            format!("EgressPolicy {name} is invalid and has no effect: the agent's log names the field")
+        })
     }
 
     /// What has to be followed for the policies.
@@ -250,7 +326,16 @@ impl State {
             .map(|namespaces| namespaces.into_iter().map(|name| Source::PeersIn(name.into())).collect());
         let mut needs: Needs = peers.unwrap_or_else(|| [Source::Peers].into());
         needs.extend((self.policy_count() > 0).then_some(Source::Namespaces));
-        needs.extend(self.cluster_policies.values().any(|policy| policy.has_nodes).then_some(Source::Nodes));
+        let has_nodes =
+            self.cluster_policies.values().chain(self.node_policies.values()).any(|policy| policy.has_nodes);
+        needs.extend(has_nodes.then_some(Source::Nodes));
+        needs.extend(
+            self.egress_policies
+                .values()
+                .flatten()
+                .any(|policy| policy.node.is_none())
+                .then_some(Source::Pools),
+        );
         self.needs = needs;
     }
 
@@ -292,6 +377,9 @@ impl State {
         match source {
             Source::Policies => self.policies.is_complete,
             Source::ClusterPolicies => self.cluster_policies.is_complete,
+            Source::NodePolicies => self.node_policies.is_complete,
+            Source::EgressPolicies => self.egress_policies.is_complete,
+            Source::Pools => self.pools.is_complete,
             Source::Namespaces => self.namespaces.is_complete,
             Source::Nodes => self.nodes.is_complete,
             Source::Peers | Source::PeersIn(_) => {
@@ -368,6 +456,9 @@ impl State {
         Cluster {
             policies: objects(&self.policies),
             cluster_policies: objects(&self.cluster_policies),
+            node_policies: objects(&self.node_policies),
+            api_servers: self.api_servers.values().flatten().copied().collect(),
+            checks_sources: self.egress_policies.len() > 0,
             namespaces: self.namespaces.named().map(|(name, labels)| (name.into(), labels.clone())).collect(),
             nodes: self.nodes.values().cloned().collect(),
             addresses,
@@ -402,7 +493,13 @@ mod tests {
         };
         let mut state = State::default();
         state.apply(Source::ClusterPolicies, policy(json!({"namespaces": {}})));
-        for source in [Source::Policies, Source::Namespaces, Source::Peers] {
+        for source in [
+            Source::Policies,
+            Source::NodePolicies,
+            Source::EgressPolicies,
+            Source::Namespaces,
+            Source::Peers,
+        ] {
             state.apply(source, list(Vec::new()));
         }
         assert_eq!(state.missing(), None);
@@ -447,7 +544,7 @@ mod tests {
             }
             let mut state = State::default();
             state.apply(Source::Policies, list(policies));
-            state.set_no_cluster_policies();
+            Source::OPTIONAL.iter().for_each(|source| _ = state.set_absent(source));
             state.apply(Source::Namespaces, list(namespaces));
             assert_eq!((state.needs().len(), state.missing()), (1, None), "the node has no pod");
 

@@ -188,7 +188,7 @@ pub(super) async fn reconcile(
 /// # Errors
 /// When reading from the kernel fails, or the first change that fails.
 pub(super) async fn remove(cluster: &[IpNet]) -> Result<(), Error> {
-    for name in super::TUNNEL_NAMES.into_iter().chain([super::reach::NAME]) {
+    for name in super::TUNNEL_NAMES.into_iter().chain([super::reach::NAME, super::egress_link::NAME]) {
         remove_tunnel(name).await?;
     }
     remove_routes(cluster, &[]).await

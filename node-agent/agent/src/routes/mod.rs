@@ -6,6 +6,7 @@
 //! All routes have Skep's protocol number, and others are not touched. They stay when the agent exits,
 //! and none is removed before the informer has synced. Routes that another program removes are restored.
 
+pub(crate) mod egress_link;
 mod encryption;
 #[cfg(test)]
 pub(crate) mod isolated;
@@ -15,7 +16,7 @@ mod reach;
 mod senders;
 mod tunnel;
 
-pub(crate) use plan::{Encryption, PodRanges, Settings, TunnelMode};
+pub(crate) use plan::{Encryption, Endpoints, PodRanges, Settings, TunnelMode};
 pub(crate) use reach::kernel_answers;
 pub(crate) use senders::restrict_tunnel;
 pub(crate) use skep_agent_common::subnets::tunnel_address;
@@ -122,13 +123,17 @@ async fn publish(state: Option<&State>, publisher: &mut Publisher, status: &Agen
 }
 
 /// Reconciles the routes of node `own` until the informer ends, and reports nodes whose pods cannot be reached. `routed` gets the pod
-/// CIDRs of the other nodes.
+/// CIDRs of the other nodes, and `endpoints` their addresses for egress.
 pub(crate) async fn follow(
     (client, nodes): (Arc<dyn Client>, Informer),
     own: String,
     (mut settings, mut cidrs): (Settings, PodCidrs),
     uplinks: watch::Receiver<Uplinks>,
-    (dataplane, routed): (DataplaneHandle, watch::Sender<Option<PodRanges>>),
+    (dataplane, routed, endpoints): (
+        DataplaneHandle,
+        watch::Sender<Option<PodRanges>>,
+        watch::Sender<Option<Endpoints>>,
+    ),
     status: AgentStatus,
     events: NodeEvents,
 ) {
@@ -161,6 +166,10 @@ pub(crate) async fn follow(
         let done = kernel::reconcile(&own, &views, &settings, uplink.as_deref(), programs).await;
         let (problems, pause) = match done {
             Ok(done) => {
+                let found = done.plan.endpoints(settings.is_encrypted);
+                if *endpoints.borrow() != found {
+                    endpoints.send_replace(found);
+                }
                 // Routes that were not planned before are new, not removed by another program.
                 let is_repair = done.changed > 0 && done.plan.routes == planned;
                 (planned, settings.vpn) = (done.plan.routes, done.plan.own.vpn);

@@ -46,7 +46,7 @@ pub(super) async fn find(handle: &Handle, name: &str) -> Result<Option<LinkMessa
     }
 }
 
-fn mtu(link: &LinkMessage) -> Option<u32> {
+pub(super) fn mtu(link: &LinkMessage) -> Option<u32> {
     link.attributes.iter().find_map(|a| if let LinkAttribute::Mtu(mtu) = a { Some(*mtu) } else { None })
 }
 
@@ -128,17 +128,27 @@ pub(super) async fn ensure_interface(
     handle: &Handle,
     end: &Endpoint<'_>,
 ) -> Result<LinkMessage, rtnetlink::Error> {
-    let mac = mac_address(end.ip);
-    match find(handle, NAME).await? {
-        Some(link) if address(&link) == Some(&mac[..]) && port(&link) == Some(end.port) => return Ok(link),
+    ensure_vxlan(handle, NAME, mac_address(end.ip), end.port, end.mtu).await
+}
+
+/// Creates a VXLAN interface in external mode, unless it exists with this MAC address and UDP port. A new one is down.
+pub(super) async fn ensure_vxlan(
+    handle: &Handle,
+    name: &str,
+    mac: [u8; 6],
+    udp_port: u16,
+    mtu: u32,
+) -> Result<LinkMessage, rtnetlink::Error> {
+    match find(handle, name).await? {
+        Some(link) if address(&link) == Some(&mac[..]) && port(&link) == Some(udp_port) => return Ok(link),
         // The node's address or the port has changed: replace the interface.
         Some(link) => handle.link().del(link.header.index).execute().await?,
         None => {}
     }
-    let new = LinkMessageBuilder::<LinkVxlan>::new(NAME).collect_metadata(true).learning(false);
-    let new = new.port(end.port).address(mac.to_vec()).mtu(end.mtu);
+    let new = LinkMessageBuilder::<LinkVxlan>::new(name).collect_metadata(true).learning(false);
+    let new = new.port(udp_port).address(mac.to_vec()).mtu(mtu).down();
     handle.link().add(new.build()).execute().await?;
-    find(handle, NAME).await?.ok_or(rtnetlink::Error::RequestFailed)
+    find(handle, name).await?.ok_or(rtnetlink::Error::RequestFailed)
 }
 
 /// Adds the address of a range to the interface, and the missing neighbours of that family. Returns the address.

@@ -8,6 +8,7 @@ use super::translation::{self, Target};
 use super::{Endpoint, Tracer, lasting, text};
 use crate::addresses::{NodeIps, subnet};
 use crate::role::Role;
+use skep_dataplane::EgressPath;
 use skep_dataplane::trace::{
     Client, Direction, DryRun, FirstPacket, LiveMaps, PodConnection, planned_backends,
 };
@@ -16,7 +17,7 @@ use skep_object::Object;
 use skep_reports::{TraceReport, TraceStep};
 use skep_settings::pod_network::NetworkMode;
 use skep_views::{NodeDetails, View as _};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 /// The remedy for a step that another CNI plugin decides.
@@ -58,7 +59,49 @@ impl Tracer {
         if let Some(pod) = endpoint.pod_name() {
             self.add_egress(maps, &pod, &packet, interface.as_ref(), programs.as_deref_mut(), report)?;
         }
-        self.add_way(maps, &packet, interface.as_ref(), report)
+        match &interface {
+            Some(interface) if !self.add_egress_address(interface, backend.ip(), report)? => Ok(()),
+            _ => self.add_way(maps, &packet, interface.as_ref(), report),
+        }
+    }
+
+    /// Adds the step of an EgressPolicy, if one applies. Returns whether the packet goes on by the routes of this node.
+    fn add_egress_address(
+        &self,
+        interface: &PodAttachment,
+        to: IpAddr,
+        report: &mut TraceReport,
+    ) -> Result<bool, String> {
+        let path = self
+            .dataplane
+            .0
+            .egress_addresses()
+            .and_then(|map| map.path(interface.ifindex, to))
+            .map_err(text)?;
+        let node_with = |ip: IpAddr| {
+            self.informers.nodes.list().iter().find_map(|node| PeerNode::with_address(&node.value(), ip))
+        };
+        let Some(path) = path.filter(|_| !self.is_pod_address(to) && node_with(to).is_none()) else {
+            return Ok(true);
+        };
+        let assignment = self.policies.egress_assignment(interface.clone(), to);
+        let name_of = |endpoint: Ipv4Addr| node_with(endpoint.into()).map(|node| node.name);
+        let step = super::egress::explain(&self.flags.node_name, path, assignment, name_of);
+        let problems = self.status.problems();
+        let lost = problems.iter().find(|problem| match path {
+            EgressPath::Through(address, _) => {
+                problem.message.starts_with(&format!("no node answers for {address} "))
+            }
+            _ => false,
+        });
+        report.steps.push(match lost.and_then(|problem| problem.message.split_once(": ")) {
+            Some((finding, remedy)) => TraceStep::fail(&step.stage, finding, remedy),
+            None => step,
+        });
+        if let EgressPath::Here(address) | EgressPath::Through(address, _) = path {
+            report.source = Some(address);
+        }
+        Ok(matches!(path, EgressPath::Here(_)))
     }
 
     /// The client's address as the server sees it: that of the node for a pod's connections to other machines.

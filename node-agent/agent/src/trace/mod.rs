@@ -5,6 +5,7 @@
 //! verdicts are compared with the maps.
 
 mod client;
+mod egress;
 mod firewall;
 mod kept;
 mod names;

@@ -63,6 +63,9 @@ pub(super) fn explain(
         (Ruling::Open | Ruling::Allow, Ok(Decision::Forbid { policy, .. })) => {
             late(subject, "allows", &format!("ClusterNetworkPolicy {policy} denies it"))
         }
+        (Ruling::Open | Ruling::Allow, Ok(Decision::Guard { policy, .. })) => {
+            late(subject, "allows", &format!("NodePolicy {policy} denies it"))
+        }
         (Ruling::Allow, Ok(Decision::Allow(names))) => {
             TraceStep::pass(stage, listed(names, "allow it", "allows it"))
         }
@@ -84,6 +87,11 @@ pub(super) fn explain(
             stage,
             format!("ClusterNetworkPolicy {policy} denies {} by its rule {rule}", subject.described()),
             "change that policy; a NetworkPolicy can only override it if its tier is Baseline",
+        ),
+        (Ruling::Deny, Ok(Decision::Guard { policy, rule })) => TraceStep::fail(
+            stage,
+            format!("NodePolicy {policy} denies {} by its rule {rule}", subject.described()),
+            "add a rule before that one which accepts the pod by `namespaces` or `pods`",
         ),
         (Ruling::Deny, Ok(Decision::Open)) => {
             late(subject, "denies", "no policy applies to the pod any more")
@@ -124,7 +132,9 @@ pub(super) fn contradiction(
     verdict: &TestVerdict,
 ) -> Option<String> {
     let is_denied = match verdict {
-        TestVerdict::Pass(_) => false,
+        // The way to the outside is a step of its own.
+        TestVerdict::Pass(_)
+        | TestVerdict::Drop { reason: DropReason::NoEgressAddress | DropReason::NoEgressHolder, .. } => false,
         // The rules of a receiver on the same node are a step of their own.
         TestVerdict::Drop { reason: DropReason::Policy, ifindex: at, .. } => *at == ifindex,
         TestVerdict::Drop { reason, .. } => {

@@ -150,7 +150,12 @@ pub(super) fn contradiction(
         (
             _,
             TestVerdict::Drop {
-                reason: DropReason::Policy | DropReason::SourceAddress | DropReason::TunnelSender,
+                reason:
+                    DropReason::Policy
+                    | DropReason::SourceAddress
+                    | DropReason::TunnelSender
+                    | DropReason::NoEgressAddress
+                    | DropReason::NoEgressHolder,
                 ..
             },
         ) => true,

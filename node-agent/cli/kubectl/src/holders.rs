@@ -1,4 +1,4 @@
-//! The table of the addresses of load balancers and of the API servers, with the nodes that answer for them.
+//! The table of the addresses of load balancers, of EgressPolicies and of the API servers, with the nodes that answer for them.
 
 use skep_reports::{AddressReport, NodeReport};
 use std::collections::BTreeMap;
@@ -20,7 +20,11 @@ pub(crate) fn rows(nodes: &[(&str, &NodeReport)]) -> Vec<Vec<String>> {
     }
     let mut rows = vec![["ADDRESS", "FOR", "HOLDER"].map(str::to_owned).to_vec()];
     for ((_, address), reports) in by_address {
-        let purpose = match reports.first().map_or(&[][..], |(_, report)| &report.services) {
+        let users = |(_, report): &(&str, &AddressReport)| {
+            let policies = report.egress_policies.iter().map(|name| format!("egress {name}"));
+            Vec::from_iter(report.services.iter().cloned().chain(policies))
+        };
+        let purpose = match reports.first().map(users).unwrap_or_default().as_slice() {
             [] => "API servers".to_owned(),
             [only] => only.clone(),
             [first, others @ ..] => format!("{first} +{}", others.len()),

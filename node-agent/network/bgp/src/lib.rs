@@ -17,6 +17,6 @@ mod speaker;
 mod update;
 
 pub use failure::{Failure, Notification};
-pub use model::{Communities, Family, MAX_PASSWORD, NextHops, Peer, Routes};
+pub use model::{Attributes, Family, MAX_PASSWORD, NextHops, Peer, Routes};
 pub use session::{Established, Restart, Session};
 pub use speaker::{Announcement, Speaker, State};

@@ -28,15 +28,17 @@ pub struct Peer {
 }
 
 /// The prefixes to announce.
-pub type Routes = BTreeMap<IpNet, Arc<Communities>>;
+pub type Routes = BTreeMap<IpNet, Arc<Attributes>>;
 
-/// The communities of a route.
+/// What differs between the routes of a session.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Communities {
-    /// Those of RFC 1997, which include the well-known ones.
+pub struct Attributes {
+    /// The communities of RFC 1997, which include the well-known ones.
     pub standard: BTreeSet<u32>,
     /// Those of RFC 8092.
     pub large: BTreeSet<[u32; 3]>,
+    /// The multi-exit discriminator. Of the routes from one AS, a router prefers that with the lowest.
+    pub metric: Option<u32>,
 }
 
 /// The addresses of a node to which its routes lead.

@@ -1,7 +1,7 @@
 //! Pure: writes UPDATE messages, each with as many prefixes as fit.
 
 use crate::message::{self, MAX_BODY, UPDATE, two_byte_as};
-use crate::model::{Communities, Family};
+use crate::model::{Attributes, Family};
 use skep_base::cidr::IpNet;
 use std::net::IpAddr;
 
@@ -10,6 +10,7 @@ type Attribute = [u8; 2];
 const ORIGIN: Attribute = [0x40, 1];
 const AS_PATH: Attribute = [0x40, 2];
 const NEXT_HOP: Attribute = [0x40, 3];
+const MULTI_EXIT_DISC: Attribute = [0x80, 4];
 const LOCAL_PREF: Attribute = [0x40, 5];
 const COMMUNITIES: Attribute = [0xc0, 8];
 const MP_REACH_NLRI: Attribute = [0x80, 14];
@@ -38,8 +39,8 @@ pub(crate) struct Path {
 }
 
 /// Announces prefixes of the family of the next hop.
-pub(crate) fn announce(out: &mut Vec<u8>, path: Path, communities: &Communities, prefixes: &[IpNet]) {
-    let attributes = attributes(path, communities);
+pub(crate) fn announce(out: &mut Vec<u8>, path: Path, own: &Attributes, prefixes: &[IpNet]) {
+    let attributes = attributes(path, own);
     for packed in pack(prefixes, MAX_BODY - OVERHEAD - attributes.len()) {
         match path.next_hop {
             IpAddr::V4(_) => write(out, &[], &attributes, &packed),
@@ -94,7 +95,7 @@ fn pack(prefixes: &[IpNet], room: usize) -> Vec<Vec<u8>> {
 }
 
 /// All attributes but MP_REACH_NLRI, in the order of their types.
-fn attributes(path: Path, communities: &Communities) -> Vec<u8> {
+fn attributes(path: Path, own: &Attributes) -> Vec<u8> {
     let sequence = |asn: &[u8]| [&[AS_SEQUENCE, 1], asn].concat();
     let as_path = match path.external_as {
         None => Vec::new(),
@@ -105,14 +106,15 @@ fn attributes(path: Path, communities: &Communities) -> Vec<u8> {
     if let IpAddr::V4(next_hop) = path.next_hop {
         all.extend(attribute(NEXT_HOP, &next_hop.octets()));
     }
+    all.extend(numbers(MULTI_EXIT_DISC, own.metric.iter()));
     if path.external_as.is_none() {
         all.extend(attribute(LOCAL_PREF, &DEFAULT_LOCAL_PREF.to_be_bytes()));
     }
-    all.extend(numbers(COMMUNITIES, communities.standard.iter().take(MAX_COMMUNITIES)));
+    all.extend(numbers(COMMUNITIES, own.standard.iter().take(MAX_COMMUNITIES)));
     if let Some(asn) = path.external_as.filter(|asn| !path.has_four_byte_as && *asn > u16::MAX.into()) {
         all.extend(attribute(AS4_PATH, &sequence(&asn.to_be_bytes())));
     }
-    all.extend(numbers(LARGE_COMMUNITIES, communities.large.iter().take(MAX_COMMUNITIES).flatten()));
+    all.extend(numbers(LARGE_COMMUNITIES, own.large.iter().take(MAX_COMMUNITIES).flatten()));
     all
 }
 

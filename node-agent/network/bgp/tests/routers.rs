@@ -4,7 +4,7 @@
 
 use nix::sched::{CloneFlags, unshare};
 use skep_base::cidr;
-use skep_bgp::{Announcement, Communities, Failure, NextHops, Peer, Routes, Speaker, State};
+use skep_bgp::{Announcement, Attributes, Failure, NextHops, Peer, Routes, Speaker, State};
 use skep_routers::{AS, Neighbor, Router, Software};
 use std::fs::File;
 use std::io::{Read as _, Write as _};
@@ -60,8 +60,11 @@ fn peer(address: &str, local_as: u32, password: Option<&str>) -> Peer {
 }
 
 fn announcement(peer: &Peer, prefixes: &[&str]) -> Announcement {
-    let communities =
-        Arc::new(Communities { standard: [65000 << 16 | 7].into(), large: [[OWN_AS, 2, 3]].into() });
+    let communities = Arc::new(Attributes {
+        standard: [65000 << 16 | 7].into(),
+        large: [[OWN_AS, 2, 3]].into(),
+        metric: None,
+    });
     let routes: Routes =
         prefixes.iter().map(|prefix| (cidr::parse(prefix).unwrap(), communities.clone())).collect();
     Announcement { peer: peer.clone(), routes: Arc::new(routes) }

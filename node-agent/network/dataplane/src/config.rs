@@ -96,6 +96,8 @@ pub struct Config {
     pub node_addr: Option<Ipv4Addr>,
     /// The node's own IPv6 address; by default that of the first uplink.
     pub node_addr6: Option<Ipv6Addr>,
+    /// The networks of those addresses of the node at which NodePorts are served. A family without any serves them at all addresses.
+    pub node_port_networks: Vec<crate::Network>,
     /// How programs are attached to interfaces.
     pub tc: TcMode,
     /// Whether to run XDP in the driver of the main uplink.

@@ -61,6 +61,13 @@ pub(crate) fn set_flag(maps: &mut Maps, flag: u32, is_set: bool) -> Result<()> {
     set_bits(maps, flag, if is_set { flag } else { 0 })
 }
 
+/// Sets or clears one of [`skep_abi::config::features`].
+pub(crate) fn set_feature(maps: &mut Maps, feature: u32, is_set: bool) -> Result<()> {
+    let found = maps.config()?;
+    let features = found.features & !feature | if is_set { feature } else { 0 };
+    if found.features == features { Ok(()) } else { maps.set_config(skep_abi::Config { features, ..found }) }
+}
+
 /// Replaces the bits of `mask` in [`flags`].
 fn set_bits(maps: &mut Maps, mask: u32, bits: u32) -> Result<()> {
     let found = maps.config()?;

@@ -20,6 +20,7 @@ mod copy;
 mod dataplane;
 mod drain;
 mod edges;
+mod egress;
 mod error;
 mod events;
 mod expiry;
@@ -91,6 +92,7 @@ pub use config::{
 };
 pub use dataplane::{Dataplane, counters_from_pins, remove_all, status_from_pins, uplinks_from_pins};
 pub use drain::Drain;
+pub use egress::{EgressAddresses, EgressPath, EgressRules};
 pub use error::{Error, Result};
 pub use events::Events;
 pub use ingress_programs::ingress_programs;

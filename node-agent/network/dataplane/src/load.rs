@@ -9,7 +9,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use aya::EbpfLoader;
 use aya::programs::ProgramType;
 use aya::sys::{BpfHelper, is_helper_supported};
-use skep_abi::config::{flags, stage};
+use skep_abi::config::{features, flags, stage};
 use skep_abi::{Addr, Meta};
 
 use crate::attach::{self, Attached};
@@ -20,7 +20,9 @@ use crate::maps::Maps;
 use crate::pins::{AttachPoint, Direction, HOOKS, Hook, MAPS, Pins, file, open_pin, replace_pin, unpin};
 use crate::report::OpenReport;
 use crate::shares::Accounts;
-use crate::{edges, kernel_config, map_scale, net, pod_hooks, programs, replaced_maps, segments, uplinks};
+use crate::{
+    edges, egress, kernel_config, map_scale, net, pod_hooks, programs, replaced_maps, segments, uplinks,
+};
 
 /// The eBPF object. Its file stays open, so that the same programs can be loaded again after a package has replaced the file.
 #[derive(Debug)]
@@ -79,6 +81,7 @@ pub(crate) fn open(pins: &Pins, config: &Config, object: &mut Object) -> Result<
     let mut desired = skep_abi::Config {
         tunnel_addr: found.tunnel_addr,
         tunnel_addr6: found.tunnel_addr6,
+        features: found.features & features::ALL,
         ..kernel_config::of(config)
     };
     let kept = kernel_config::FORWARDING | flags::POLICIES | flags::TUNNEL_FOR_NODES | flags::TUNNEL_PORT;
@@ -92,7 +95,7 @@ pub(crate) fn open(pins: &Pins, config: &Config, object: &mut Object) -> Result<
         maps.set_config(desired)?;
     }
     maps.set_tunnel(net::tunnel(net::tunnel_ifindex(&desired)))?;
-    maps.sync_node_addrs(&net::node_addresses()?)?;
+    maps.sync_node_addrs(&net::node_addresses(&config.node_port_networks)?)?;
     if let Some(handover) = &handover {
         handover.move_links(pins, &mut maps)?;
     }
@@ -227,7 +230,7 @@ pub(crate) fn probe_netns_cookie() -> u32 {
 }
 
 /// Attaches a program to an interface, or detaches it if the index is 0.
-fn attach_or_detach(
+pub(crate) fn attach_or_detach(
     pins: &Pins,
     config: &Config,
     hook: &Hook,
@@ -241,7 +244,7 @@ fn attach_or_detach(
     attach::interface(pins, hook, &link, ifindex, direction, config.tc).map(Some)
 }
 
-/// Attaches the programs of the cgroup and, if it exists, of the VXLAN interface.
+/// Attaches the programs of the cgroup and of the tunnels that exist.
 fn node_links(pins: &Pins, config: &Config, tunnel: u32, report: &mut OpenReport) -> Result<()> {
     for hook in HOOKS {
         let attached = match hook.point {
@@ -251,6 +254,11 @@ fn node_links(pins: &Pins, config: &Config, tunnel: u32, report: &mut OpenReport
                 Some(attach::cgroup(pins, hook, &pins.node_link(hook), &config.cgroup_root)?)
             }
             AttachPoint::Tunnel(direction) => attach_or_detach(pins, config, hook, tunnel, direction)?,
+            AttachPoint::EgressLink => {
+                let ifindex = egress::link(pins)?.ifindex;
+                let present = net::interface_name(ifindex).map_or(0, |_| ifindex);
+                attach_or_detach(pins, config, hook, present, Direction::Ingress)?
+            }
             AttachPoint::Uplink(_) | AttachPoint::Xdp | AttachPoint::Pod(_) | AttachPoint::PodCgroup(_) => {
                 None
             }

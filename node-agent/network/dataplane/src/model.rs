@@ -125,6 +125,16 @@ impl Network {
         Self { addr, prefix: if addr.is_ipv4() { 32 } else { 128 } }
     }
 
+    /// Whether it has an address.
+    pub(crate) fn contains(&self, ip: IpAddr) -> bool {
+        let bits = |ip: IpAddr| match ip {
+            IpAddr::V4(ip) => ip.to_ipv6_mapped().to_bits(),
+            IpAddr::V6(ip) => ip.to_bits(),
+        };
+        ip.is_ipv4() == self.addr.is_ipv4()
+            && (bits(ip) ^ bits(self.addr)).leading_zeros() >= self.bits().into()
+    }
+
     /// The prefix length in maps. They compare 128 bits, and an IPv4 address is the last quarter of them.
     pub(crate) const fn bits(&self) -> u8 {
         if self.addr.is_ipv4() { 96 + self.prefix } else { self.prefix }

@@ -9,11 +9,12 @@ use nix::net::if_::{Interface, if_nameindex, if_nametoindex};
 use skep_abi::{Addr, NodeAddr, Tunnel};
 
 use crate::error::{Error, Result};
+use crate::model::Network;
 use crate::sys;
 
 /// The addresses of this node that other machines can reach: those of its interfaces, except loopback and link-local
-/// ones, such as the gateway address of pods.
-pub(crate) fn node_addresses() -> Result<BTreeMap<Addr, NodeAddr>> {
+/// ones, such as the gateway address of pods. See [`crate::Config::node_port_networks`].
+pub(crate) fn node_addresses(node_port_networks: &[Network]) -> Result<BTreeMap<Addr, NodeAddr>> {
     let failed = |reason: String| Error::Interface { name: "all".to_owned(), reason };
     let mut found = BTreeMap::new();
     for entry in getifaddrs().map_err(|e| failed(e.to_string()))? {
@@ -22,21 +23,27 @@ pub(crate) fn node_addresses() -> Result<BTreeMap<Addr, NodeAddr>> {
         let v6 = address.as_sockaddr_in6().map(|a| IpAddr::from(a.ip()));
         let Some(ip) = v4.or(v6).filter(|ip| is_reachable(*ip)) else { continue };
         let ifindex = if_nametoindex(entry.interface_name.as_str()).unwrap_or(0);
-        found.insert(Addr::from(ip), NodeAddr { ifindex, reserved: 0 });
+        let of_family = node_port_networks.iter().filter(|network| network.addr.is_ipv4() == ip.is_ipv4());
+        let is_hidden = of_family.map(|network| network.contains(ip)).max() == Some(false);
+        found.insert(Addr::from(ip), NodeAddr { ifindex, hides_node_ports: is_hidden.into() });
     }
     Ok(found)
 }
 
 /// Index of the VXLAN interface to nodes on other networks: the one with the node's tunnel address. 0 without one.
 pub(crate) fn tunnel_ifindex(config: &skep_abi::Config) -> u32 {
-    let addresses = node_addresses().unwrap_or_default();
+    let addresses = node_addresses(&[]).unwrap_or_default();
     addresses.get(&Addr::v4(config.tunnel_addr)).map_or(0, |address| address.ifindex)
 }
 
 /// The entry of `TUNNEL` for the VXLAN interface with this index; all zero without one.
 pub(crate) fn tunnel(ifindex: u32) -> Tunnel {
-    let mtu = interface_name(ifindex).and_then(|name| sys::mtu(&name).ok()).unwrap_or(0);
-    Tunnel { ifindex, mtu }
+    Tunnel { ifindex, mtu: mtu(ifindex).unwrap_or(0) }
+}
+
+/// The MTU of an interface, if it exists.
+pub(crate) fn mtu(ifindex: u32) -> Option<u32> {
+    sys::mtu(&interface_name(ifindex)?).ok()
 }
 
 fn is_reachable(ip: IpAddr) -> bool {

@@ -52,6 +52,11 @@ pub(crate) const MAPS: &[&str] = &[
     "NO_SNAT",
     "ENCRYPTED_NODES",
     "POOL_ADDRESSES",
+    "EGRESS_RULES",
+    "EGRESS_ADDRESSES",
+    "EGRESS_MARKS",
+    "EGRESS_NODES",
+    "EGRESS_LINK",
     "SIGHTINGS",
     "REMOTES",
     "DOUBTS",
@@ -77,6 +82,8 @@ pub(crate) enum AttachPoint {
     Uplink(Direction),
     /// The VXLAN interface to nodes on other networks, if there is one.
     Tunnel(Direction),
+    /// The ingress of the VXLAN interface for egress addresses, if there is one.
+    EgressLink,
     /// The driver of the main uplink (XDP).
     Xdp,
 }
@@ -133,6 +140,10 @@ const fn http(program: &'static str, at: bpf_attach_type, label: &'static str) -
 /// How the names of links begin that [`Pins::http_link`] returns.
 const HTTP_LINK: &str = "http_";
 
+/// The program of the interface for egress addresses.
+pub(crate) const FROM_EGRESS: Hook =
+    Hook { program: "skep_from_egress", point: AttachPoint::EgressLink, label: "ingress" };
+
 /// The programs that are always loaded.
 pub(crate) const HOOKS: &[Hook] = &[
     // The first one removes what the next ones store.
@@ -152,6 +163,7 @@ pub(crate) const HOOKS: &[Hook] = &[
     Hook { program: "skep_to_net", point: AttachPoint::Uplink(Direction::Egress), label: "egress" },
     Hook { program: "skep_from_tunnel", point: AttachPoint::Tunnel(Direction::Ingress), label: "ingress" },
     Hook { program: "skep_to_tunnel", point: AttachPoint::Tunnel(Direction::Egress), label: "egress" },
+    FROM_EGRESS,
     Hook { program: "skep_from_wire", point: AttachPoint::Xdp, label: "xdp" },
 ];
 
@@ -230,6 +242,7 @@ impl Pins {
         let kind = match hook.point {
             AttachPoint::Cgroup(_) | AttachPoint::PodCgroup(_) => "cgroup",
             AttachPoint::Tunnel(_) => "tunnel",
+            AttachPoint::EgressLink => "egress",
             AttachPoint::Uplink(_) | AttachPoint::Xdp | AttachPoint::Pod(_) => "uplink",
         };
         self.links().join(format!("{kind}_{}", hook.label))

@@ -138,8 +138,10 @@ pub(crate) fn counters(maps: &Maps) -> Result<Counters> {
     for (key, count) in maps.drops()? {
         let (inbound, mut pod) =
             (key.direction == DIR_RX, counters.pods.iter_mut().find(|p| p.pod.ifindex == key.ifindex));
-        if let Some(pod) = pod.as_mut().filter(|_| key.reason == skep_abi::DropKey::REPORTED) {
-            pod.reported[usize::from(!inbound)] = count.packets;
+        match pod.as_mut() {
+            _ if key.reason != skep_abi::DropKey::REPORTED => {}
+            Some(pod) => pod.reported[usize::from(!inbound)] = count.packets,
+            None => counters.node_reported += count.packets,
         }
         let Some(reason) = DropReason::from_number(key.reason) else { continue };
         let drops = Drops { reason, inbound, packets: count.packets, bytes: count.bytes };

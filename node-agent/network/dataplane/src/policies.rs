@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use skep_abi::PodPolicies;
-use skep_abi::config::flags;
+use skep_abi::config::{features, flags};
 use skep_abi::pod::endpoint_flags;
-use skep_abi::policy::REPORTING;
+use skep_abi::policy::node::HOST;
 
 use crate::error::Result;
 use crate::maps::Maps;
@@ -66,6 +66,10 @@ impl Policies {
             // First, so that the order of all other writes does not matter.
             kernel_config::set_flag(node, flags::POLICIES, false)?;
         }
+        let guards_node = active && tables.pods.contains_key(&HOST);
+        if !guards_node {
+            kernel_config::set_feature(node, features::NODE_POLICIES, false)?;
+        }
         let (tables, too_large) = fit(tables, self.room);
         // Attaching and detaching pods changes these entries, too.
         self.tables.pods = self.maps.pods()?;
@@ -92,8 +96,9 @@ impl Policies {
         }
         if active {
             kernel_config::set_flag(node, flags::POLICIES, true)?;
+            kernel_config::set_feature(node, features::NODE_POLICIES, guards_node)?;
         }
-        let isolated = sets.range(..REPORTING).filter(|(_, policies)| policies.is_isolated()).count();
+        let isolated = sets.range(..HOST).filter(|(_, policies)| policies.is_isolated()).count();
         let report = PolicyReport { isolated, verdicts: self.tables.verdicts.len(), writes };
         too_large.map_or(Ok(report), Err)
     }

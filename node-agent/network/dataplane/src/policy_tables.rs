@@ -17,7 +17,7 @@ pub struct PolicyTables {
     pub verdicts: BTreeMap<(VerdictKey, u32), u32>,
     /// Rule sets of all pods on this node, also of those without policies, by the index of the host's side of their
     /// veth pair. A pod that is missing keeps its rule sets; if it has none, it is closed, since it was attached after
-    /// the tables were computed.
+    /// the tables were computed. The node has [entries of its own](skep_abi::policy::node) while policies apply to it.
     pub pods: BTreeMap<u32, PodPolicies>,
 }
 

@@ -100,7 +100,7 @@ fn load(program: &mut Program, hook: &Hook) -> Result<OwnedFd> {
             p.fd().map_err(|e| refused(hook, e.to_string()))?.as_fd().try_clone_to_owned()
         }
         (
-            AttachPoint::Pod(_) | AttachPoint::Uplink(_) | AttachPoint::Tunnel(_),
+            AttachPoint::Pod(_) | AttachPoint::Uplink(_) | AttachPoint::Tunnel(_) | AttachPoint::EgressLink,
             Program::SchedClassifier(p),
         ) => {
             let p: &mut SchedClassifier = p;

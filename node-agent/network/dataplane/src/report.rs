@@ -132,6 +132,8 @@ pub struct Drops {
 pub struct Counters {
     /// Counters of pods.
     pub pods: Vec<PodTraffic>,
+    /// Connections to the node itself that reporting policies would have dropped.
+    pub node_reported: u64,
     /// Drops on other interfaces, by index, and in socket hooks (index 0).
     pub node_drops: Vec<(u32, Drops)>,
 }

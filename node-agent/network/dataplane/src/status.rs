@@ -18,7 +18,7 @@ use crate::maps::Maps;
 use crate::pins::{AttachPoint, CALL_HOOKS, HOOKS, Hook, MAPS, Pins, file, open_pin, syscall};
 use crate::raw_map::RawMap;
 use crate::report::{MapStatus, ProgramStatus, Status};
-use crate::{net, pods, sys};
+use crate::{egress, net, pods, sys};
 
 /// Reads the complete status, and counts the entries of all maps. A node without pins has an empty one.
 pub(crate) fn read(pins: &Pins, node: &str) -> Result<Status> {
@@ -59,7 +59,7 @@ fn read_with(pins: &Pins, node: &str, mut count: impl FnMut(u32, &RawMap) -> Res
     if status.maps.len() == MAPS.len() {
         let maps = Maps::open(pins)?;
         status.pods = pods::list(pins, &maps)?;
-        filter_points(&maps, &mut status)?;
+        filter_points(pins, &maps, &mut status)?;
     }
     Ok(status)
 }
@@ -95,7 +95,7 @@ fn attach_points(pins: &Pins) -> Result<BTreeMap<u32, Vec<String>>> {
 }
 
 /// Clsact filters have no links: derives their attach points from the records of interfaces.
-fn filter_points(maps: &Maps, status: &mut Status) -> Result<()> {
+fn filter_points(pins: &Pins, maps: &Maps, status: &mut Status) -> Result<()> {
     let config = maps.config()?;
     if config.flags & flags::CLSACT == 0 {
         return Ok(());
@@ -107,6 +107,7 @@ fn filter_points(maps: &Maps, status: &mut Status) -> Result<()> {
             AttachPoint::Cgroup(_) | AttachPoint::PodCgroup(_) | AttachPoint::Xdp => continue,
             AttachPoint::Uplink(_) => maps.uplinks()?.into_iter().map(|(ifindex, _)| ifindex).collect(),
             AttachPoint::Tunnel(_) => vec![maps.tunnel()?.ifindex],
+            AttachPoint::EgressLink => vec![egress::link(pins)?.ifindex],
             AttachPoint::Pod(_) => pods.clone(),
         };
         let names = interfaces.into_iter().filter_map(net::interface_name);

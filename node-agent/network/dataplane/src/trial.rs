@@ -197,7 +197,9 @@ fn verify(ebpf: &Ebpf, bytes: &[u8], hook: &Hook) -> Result<Verified> {
         AttachPoint::PodCgroup(at) => (bpf_prog_type::BPF_PROG_TYPE_CGROUP_SKB, at as u32, "pod cgroup"),
         AttachPoint::Pod(_) => (bpf_prog_type::BPF_PROG_TYPE_SCHED_CLS, 0, "pod"),
         AttachPoint::Uplink(_) => (bpf_prog_type::BPF_PROG_TYPE_SCHED_CLS, 0, "uplink"),
-        AttachPoint::Tunnel(_) => (bpf_prog_type::BPF_PROG_TYPE_SCHED_CLS, 0, "tunnel"),
+        AttachPoint::Tunnel(_) | AttachPoint::EgressLink => {
+            (bpf_prog_type::BPF_PROG_TYPE_SCHED_CLS, 0, "tunnel")
+        }
         AttachPoint::Xdp => (bpf_prog_type::BPF_PROG_TYPE_XDP, bpf_attach_type::BPF_XDP as u32, "uplink"),
     };
     let instructions = instructions(ebpf, bytes, hook)?;

@@ -217,6 +217,11 @@ impl Handler {
             }
             Answer::Forward => (Vec::new(), query),
         };
+        if !self.policy_domains.limits.allow(context.client.ip(), query.name()) {
+            // After any other code, resolvers stop trying their search domains.
+            fill(&mut response, Reply::new(ResponseCode::NXDomain, chain));
+            return self.send(response, &context, AnsweredBy::Zone).into();
+        }
         if self.forwarder.is_ours(peer.port()) && self.access.is_own(peer.ip().to_canonical()) {
             self.metrics.count(&self.metrics.loops);
             tracing::warn!(name = %query.name(), "forwarding loop: an upstream server sends queries back to this one; check --upstream");

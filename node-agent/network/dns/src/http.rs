@@ -10,6 +10,7 @@ use http_body_util::{BodyExt, Full, Limited, StreamBody};
 use hyper::body::{Body as _, Bytes, Frame, Incoming};
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
+use serde::de::DeserializeOwned;
 use skep_socket_owner::is_trusted_client;
 use std::convert::Infallible;
 use std::pin::pin;
@@ -24,7 +25,7 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum size of a request: thousands of names and clients.
 const MAX_REQUEST: usize = 4 << 20;
 /// The paths that tell or change something about pods.
-const FOR_AGENT: [&str; 5] = ["/answers", "/clients", "/failures", "/queries", "/domains"];
+const FOR_AGENT: [&str; 6] = ["/answers", "/clients", "/failures", "/queries", "/domains", "/lookups"];
 
 type Body = UnsyncBoxBody<Bytes, Infallible>;
 
@@ -73,18 +74,41 @@ fn forbidden() -> Response<Body> {
     text(StatusCode::FORBIDDEN, "only root on this node may use this path\n".to_owned())
 }
 
+/// The JSON in a request, or what is wrong with it.
+async fn read<T: DeserializeOwned>(request: Request<Incoming>) -> Result<T, String> {
+    let body = Limited::new(request.into_body(), MAX_REQUEST).collect().await;
+    let body = body.map_err(|error| format!("cannot read the request: {error}\n"))?;
+    serde_json::from_slice(&body.to_bytes())
+        .map_err(|error| format!("the request has an unknown format: {error}\n"))
+}
+
 /// Responds to the node's agent when pods get addresses for names in their network policies.
 async fn domains(request: Request<Incoming>, handler: &Handler) -> Response<Body> {
-    let body = match Limited::new(request.into_body(), MAX_REQUEST).collect().await {
-        Ok(body) => body.to_bytes(),
-        Err(error) => return text(StatusCode::BAD_REQUEST, format!("cannot read the request: {error}\n")),
-    };
-    match serde_json::from_slice(&body) {
+    match read(request).await {
         Ok(request) => {
             let resolved = handler.policy_domains.respond(request).await;
             text(StatusCode::OK, serde_json::to_string(&resolved).unwrap_or_default())
         }
-        Err(error) => text(StatusCode::BAD_REQUEST, format!("the request has an unknown format: {error}\n")),
+        Err(why) => text(StatusCode::BAD_REQUEST, why),
+    }
+}
+
+/// Applies the agent's list of the names that pods may look up.
+async fn lookups(request: Request<Incoming>, handler: &Handler) -> Response<Body> {
+    let limits = match read(request).await {
+        Ok(limits) => limits,
+        Err(why) => return text(StatusCode::BAD_REQUEST, why),
+    };
+    let domains = handler.policy_domains.clone();
+    match tokio::task::spawn_blocking(move || domains.limits.set(limits))
+        .await
+        .unwrap_or_else(|error| Err(error.into()))
+    {
+        Ok(()) => text(StatusCode::OK, String::new()),
+        Err(error) => {
+            tracing::warn!(%error, "cannot save which names pods may look up");
+            text(StatusCode::INSUFFICIENT_STORAGE, format!("{error}\n"))
+        }
     }
 }
 
@@ -130,6 +154,7 @@ pub(crate) async fn serve(listener: TcpListener, handler: Arc<Handler>) {
                         objects(request, handler).await
                     }
                     "/domains" => domains(request, handler).await,
+                    "/lookups" => lookups(request, handler).await,
                     path => respond(path, handler),
                 };
                 // Only a stream has no known length. It lasts until the client leaves.

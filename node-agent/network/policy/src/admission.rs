@@ -229,6 +229,8 @@ impl<'a> Admission<'a> {
                 });
             }
         }
+        // A NodePolicy has several parts for one direction.
+        all.dedup();
         all
     }
 
@@ -255,7 +257,9 @@ impl<'a> Admission<'a> {
             } else {
                 "accept nothing and may deny more than they say"
             };
-            (effect, format!("ClusterNetworkPolicies need more than {resource}"))
+            let kinds =
+                if part.policy.tier == Tier::Node { "NodePolicies" } else { "ClusterNetworkPolicies" };
+            (effect, format!("{kinds} need more than {resource}"))
         };
         let others = if unnamed > 0 {
             format!(" ({unnamed} more lists of rules in it are not named)")

@@ -1,4 +1,4 @@
-//! The fields of both kinds of policies.
+//! The fields of all kinds of policies.
 //!
 //! A missing field often matches everything, so an invalid one must not look as if it were missing. Hence the lists are [`Entries`], the
 //! optional objects are [`Given`], and the values that a problem quotes are [`Raw`].
@@ -71,8 +71,25 @@ views! {
         egress: Entries<ClusterRule> = "egress",
     }
 
-    /// A rule of a ClusterNetworkPolicy.
+    /// `network.skep.dev/v1`, NodePolicy.
+    pub struct NodePolicy: View {
+        api_version: Text = "apiVersion",
+        metadata: Metadata = "metadata",
+        spec: NodeSpec = "spec",
+    }
+
+    /// The spec of a NodePolicy.
+    pub struct NodeSpec {
+        nodes: Raw = "nodeSelector",
+        priority: i64 = "priority",
+        ingress: Entries<ClusterRule> = "ingress",
+    }
+
+    /// A rule of a ClusterNetworkPolicy or of a NodePolicy.
     pub struct ClusterRule {
+        name: Text = "name",
+        /// In a NodePolicy: `Host`, `Services`, or empty for both.
+        at: Text = "at",
         action: ClusterAction = "action",
         from: Entries<ClusterPeer> = "from",
         to: Entries<ClusterPeer> = "to",

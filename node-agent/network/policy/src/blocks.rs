@@ -19,6 +19,9 @@ impl Block {
     /// All IPv4 addresses.
     pub(crate) const IPV4: Self = Self { length: 96, base: 0xffff_0000_0000 };
 
+    /// All IPv6 addresses.
+    pub(crate) const IPV6: Self = Self { length: 0, base: 0 };
+
     /// Parses a CIDR. Bits after the prefix are ignored.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         skep_abi::cidr::network(text).map(|(address, prefix)| Self::new(address, prefix))

@@ -1,7 +1,7 @@
 //! What policies are computed from.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use skep_object::Object;
@@ -50,6 +50,8 @@ pub struct LocalPod {
 pub struct Machine {
     pub(crate) labels: Labels,
     pub(crate) addresses: Vec<Block>,
+    /// Whether it is the node for which policies are computed.
+    pub(crate) is_own: bool,
 }
 
 impl Machine {
@@ -63,13 +65,15 @@ impl Machine {
         Self {
             labels: node.meta().labels.clone(),
             addresses: listed.map(Block::from).chain(first_two).collect(),
+            is_own: false,
         }
     }
 
     /// Adds the link-local addresses if it has one of these addresses of the pods' own node, which is their only neighbour.
     #[must_use]
     pub fn seen_from(mut self, node: &[IpAddr]) -> Self {
-        if node.iter().any(|address| self.addresses.contains(&Block::from(*address))) {
+        self.is_own = node.iter().any(|address| self.addresses.contains(&Block::from(*address)));
+        if self.is_own {
             self.addresses.extend(Block::parse("fe80::/10"));
         }
         self
@@ -93,9 +97,15 @@ pub struct Cluster {
     pub policies: Vec<Arc<Object>>,
     /// All ClusterNetworkPolicies; none where the kind is not installed.
     pub cluster_policies: Vec<Arc<Object>>,
+    /// All NodePolicies.
+    pub node_policies: Vec<Arc<Object>>,
+    /// Addresses and ports of the API servers, which NodePolicies leave open.
+    pub api_servers: Vec<SocketAddr>,
+    /// Whether pods must send from their own addresses although all policies only report, as EgressPolicies require.
+    pub checks_sources: bool,
     /// Labels of each namespace.
     pub namespaces: BTreeMap<Box<str>, Arc<Labels>>,
-    /// All nodes; may be empty unless a ClusterNetworkPolicy [selects nodes](crate::selects_nodes).
+    /// All nodes; may be empty unless there is a NodePolicy, or a ClusterNetworkPolicy [selects nodes](crate::selects_nodes).
     pub nodes: Vec<Arc<Machine>>,
     /// Pods of the whole cluster by address, without those in the host's network and those that have terminated.
     pub addresses: BTreeMap<IpAddr, Arc<Pod>>,

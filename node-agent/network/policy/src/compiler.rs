@@ -1,16 +1,17 @@
 //! From the state of the cluster to updates of the eBPF maps.
 
 use std::collections::HashMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
-use skep_abi::policy::{REPORTING, rule_set};
+use skep_abi::policy::{node, rule_set};
 use skep_dataplane::{PolicyRoom, PolicyTables};
 use skep_object::Object;
 
 use crate::admission::{Admission, Refusals, Refused};
 use crate::budget::Budget;
 use crate::policy::Policy;
-use crate::read::{cluster_network_policy, network_policy, selects_nodes};
+use crate::read::{cluster_network_policy, network_policy, node_policy, selects_nodes};
 use crate::tables::{DomainRules, MAX_REPORTING, Node, PoliciesOfPods};
 use crate::transition::steps;
 use crate::{Cluster, Machine};
@@ -44,15 +45,16 @@ pub fn compile(cluster: &Cluster) -> PolicyTables {
 }
 
 /// Reads a policy of one kind.
-type Read = fn(&Object, &[Arc<Machine>]) -> Policy;
+type Read = fn(&Object, &Cluster) -> Vec<Policy>;
 
 /// Computes the contents of the eBPF maps. It keeps the last ones, to compare, and the policies that it has read.
 #[derive(Debug, Default)]
 pub struct Compiler {
     /// By the address of the object, which is kept with it.
-    policies: HashMap<usize, (Arc<Object>, Policy)>,
-    /// The nodes with which they were read.
+    policies: HashMap<usize, (Arc<Object>, Vec<Policy>)>,
+    /// The nodes and servers with which they were read.
     nodes: Vec<Arc<Machine>>,
+    api_servers: Vec<SocketAddr>,
     tables: PolicyTables,
     room: PolicyRoom,
     refusals: Refusals,
@@ -93,7 +95,7 @@ impl Compiler {
     /// The tables for a state of the cluster, and an update without steps.
     fn compute(&mut self, cluster: &Cluster, keep_refusals: bool) -> (PolicyTables, Update) {
         self.read_policies(cluster);
-        let mut policies: Vec<&Policy> = self.policies.values().map(|(_, policy)| policy).collect();
+        let mut policies: Vec<&Policy> = self.policies.values().flat_map(|(_, parts)| parts).collect();
         policies.sort_unstable_by(|a, b| a.precedence(b));
 
         let node = Node::new(cluster, &policies);
@@ -108,7 +110,7 @@ impl Compiler {
         let tables = node.tables(admission.draft);
         let isolated = tables
             .pods
-            .range(..REPORTING)
+            .range(..node::HOST)
             .filter(|(_, pod)| pod.ingress.max(pod.egress) >= rule_set::FIRST)
             .count();
         let is_silent = !node.can_report() && node.parts.iter().any(|part| part.reports);
@@ -133,21 +135,29 @@ impl Compiler {
     /// Reads the policies that are new or changed, and forgets those that are gone.
     fn read_policies(&mut self, cluster: &Cluster) {
         let mut known = std::mem::take(&mut self.policies);
-        if self.nodes != cluster.nodes {
-            self.nodes.clone_from(&cluster.nodes);
-            for object in cluster.cluster_policies.iter().filter(|object| selects_nodes(object)) {
+        if self.nodes != cluster.nodes || self.api_servers != cluster.api_servers {
+            (self.nodes, self.api_servers) = (cluster.nodes.clone(), cluster.api_servers.clone());
+            for object in cluster
+                .cluster_policies
+                .iter()
+                .filter(|object| selects_nodes(object))
+                .chain(&cluster.node_policies)
+            {
                 known.remove(&Arc::as_ptr(object).addr());
             }
         }
-        let kinds: [(&[Arc<Object>], Read); 2] = [
-            (&cluster.policies, |object, _| network_policy(object)),
-            (&cluster.cluster_policies, cluster_network_policy),
+        let kinds: [(&[Arc<Object>], Read); 3] = [
+            (&cluster.policies, |object, _| vec![network_policy(object)]),
+            (&cluster.cluster_policies, |object, cluster| {
+                vec![cluster_network_policy(object, &cluster.nodes)]
+            }),
+            (&cluster.node_policies, node_policy),
         ];
         for (objects, read) in kinds {
             for object in objects {
                 let address = Arc::as_ptr(object).addr();
                 let policy =
-                    known.remove(&address).unwrap_or_else(|| (object.clone(), read(object, &cluster.nodes)));
+                    known.remove(&address).unwrap_or_else(|| (object.clone(), read(object, cluster)));
                 self.policies.insert(address, policy);
             }
         }

@@ -1,4 +1,4 @@
-//! NetworkPolicies and ClusterNetworkPolicies in one form.
+//! NetworkPolicies, ClusterNetworkPolicies and NodePolicies in one form.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,6 +13,9 @@ use crate::{Cluster, NamedPort};
 /// With the value `true`, the annotation of a policy that reports what it would drop, or the label of a namespace whose NetworkPolicies do.
 pub const REPORT_ONLY: &str = "skep.dev/report-only";
 
+/// With the value `true`, the annotation of a policy whose pods may look up only the names in their policies.
+const RESTRICT_LOOKUPS: &str = "skep.dev/restrict-lookups";
+
 /// The size up to which rules that deny stay as they are in a policy that does not fit.
 const SMALL_RULES: usize = 64;
 
@@ -22,7 +25,7 @@ const MAX_PROBLEMS: usize = 10;
 /// The API object of a policy.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Origin {
-    /// Its namespace; empty for a ClusterNetworkPolicy.
+    /// Its namespace; empty for the other kinds than NetworkPolicy.
     pub namespace: Box<str>,
     /// Its name.
     pub name: Box<str>,
@@ -52,6 +55,8 @@ impl std::fmt::Display for Origin {
 /// Groups of policies, in the order in which they decide.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Tier {
+    /// NodePolicies. They deny, or leave the connection to the other tiers.
+    Node,
     /// ClusterNetworkPolicies that NetworkPolicies cannot override.
     Admin,
     /// NetworkPolicies. They deny what none of them accepts.
@@ -60,8 +65,8 @@ pub(crate) enum Tier {
     Baseline,
 }
 
-/// A policy.
-#[derive(Debug)]
+/// A policy. A NodePolicy is several of them, each with one rule.
+#[derive(Clone, Debug)]
 pub(crate) struct Policy {
     pub(crate) tier: Tier,
     /// Within the tier; the lowest decides first.
@@ -72,9 +77,15 @@ pub(crate) struct Policy {
     /// When it was created, in a form that sorts by time.
     pub(crate) created: Box<str>,
     /// What its own annotation says about [`REPORT_ONLY`].
-    report_only: Option<bool>,
+    pub(crate) report_only: Option<bool>,
+    /// Whether it has [`RESTRICT_LOOKUPS`].
+    pub(crate) restricts_lookups: bool,
     /// The pods that it applies to.
     pub(crate) subject: PodSelector,
+    /// If it applies to this node instead: a key of [`skep_abi::policy::node`].
+    pub(crate) guards: Option<u32>,
+    /// For a part of a NodePolicy: the position of its rule, from 1, and the name of that rule.
+    pub(crate) rule: (usize, Box<str>),
     /// Rules for connections to these pods; none if it does not apply to them.
     pub(crate) ingress: Option<Vec<Rule>>,
     /// Rules for connections from these pods; none if it does not apply to them.
@@ -91,7 +102,11 @@ impl Policy {
             namespace: meta.namespace.clone(),
             name: meta.name.clone(),
             uid: meta.uid.clone(),
-            kind: if tier == Tier::Network { "NetworkPolicy" } else { "ClusterNetworkPolicy" },
+            kind: match tier {
+                Tier::Node => "NodePolicy",
+                Tier::Network => "NetworkPolicy",
+                Tier::Admin | Tier::Baseline => "ClusterNetworkPolicy",
+            },
             api_version: api_version.into(),
         };
         Self {
@@ -106,6 +121,9 @@ impl Policy {
                 .filter(|value| !value.is_empty())
                 .map(|value| value == "true"),
             subject: PodSelector { scope: Scope::Named("".into()), pods: LabelSelector::default() },
+            restricts_lookups: metadata.annotations.get(RESTRICT_LOOKUPS) == Some("true"),
+            guards: None,
+            rule: Default::default(),
             ingress: None,
             egress: None,
             problems: Vec::new(),
@@ -123,7 +141,12 @@ impl Policy {
 
     /// The order in which policies decide. The API leaves it open for two with the same priority.
     pub(crate) fn precedence(&self, other: &Self) -> std::cmp::Ordering {
-        (self.tier, self.priority, &self.name).cmp(&(other.tier, other.priority, &other.name))
+        (self.tier, self.priority, &self.name, self.rule.0).cmp(&(
+            other.tier,
+            other.priority,
+            &other.name,
+            other.rule.0,
+        ))
     }
 
     /// Notes that something cannot be read.

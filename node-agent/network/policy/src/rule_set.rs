@@ -17,7 +17,7 @@ use crate::traffic::Traffic;
 #[derive(Debug, Default)]
 pub(crate) struct RuleSet {
     /// The rules of each [`Tier`], in the order in which they decide.
-    tiers: [Vec<GroupRule>; 3],
+    tiers: [Vec<GroupRule>; 4],
     /// Tier and position of the rules for each group, and of those for all addresses.
     rules_of: HashMap<Option<Id>, Vec<(usize, usize)>>,
     /// The peers of all rules, each with its group.
@@ -43,7 +43,7 @@ impl RuleSet {
         budget: &mut Budget,
     ) -> Result<Option<Self>, Limit> {
         let deny_all = Rule::deny_all();
-        let mut tiers: [Vec<&Rule>; 3] = Default::default();
+        let mut tiers: [Vec<&Rule>; 4] = Default::default();
         let mut is_isolated = false;
         for (tier, rules) in policies {
             is_isolated |= tier == Tier::Network;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use skep_abi::policy::{ANY_CLASS, REPORTING, pod_flags, rule_set};
+use skep_abi::policy::{ANY_CLASS, REPORTING, node, pod_flags, rule_set};
 use skep_abi::proto::{TCP, UDP};
 use skep_abi::{PodPolicies, VerdictKey};
 use skep_dataplane::PolicyTables;
@@ -30,6 +30,8 @@ pub struct DomainRules {
     pub patterns: BTreeMap<Box<str>, BTreeSet<Arc<Origin>>>,
     /// Interfaces of the pods that have such rules.
     pub pods: BTreeSet<u32>,
+    /// Interfaces of the pods that may look up only some names outside the cluster, each with the patterns of those.
+    pub limits: BTreeMap<u32, BTreeSet<Box<str>>>,
 }
 
 /// The enforced policies for connections to a pod and from it, by its interface. NetworkPolicies come first. With [`REPORTING`] in the key,
@@ -47,9 +49,9 @@ pub(crate) struct Part<'a> {
     pub(crate) substitute: Vec<Rule>,
 }
 
-/// The parts that apply to a pod in one direction, by their position.
+/// The parts that apply to a pod in one direction, or to a place of the node, by their position.
 struct Subject<'a> {
-    pod: &'a Pod,
+    pod: Option<&'a Pod>,
     is_ingress: bool,
     parts: Vec<usize>,
 }
@@ -65,6 +67,8 @@ pub(crate) struct Node<'a> {
     only_reports: bool,
     /// For each known pod the position of its subject for ingress. The next one is for egress.
     subject_of: HashMap<&'a Pod, usize>,
+    /// The same for the keys of [`node`], if policies apply to the node.
+    places: Vec<(u32, usize)>,
 }
 
 /// Tables whose size is known, before they are written out.
@@ -88,7 +92,8 @@ impl<'a> Node<'a> {
             parts.extend(policy.egress.as_deref().map(|rules| (policy, false, rules)));
         }
         let needs_namespaces = parts.iter().any(|(policy, ..)| policy.subject.needs_namespaces());
-        let selectors = parts.iter().map(|(policy, ..)| &policy.subject).zip(0_usize..);
+        let of_pods = parts.iter().zip(0_usize..).filter(|((policy, ..), _)| policy.guards.is_none());
+        let selectors = of_pods.map(|((policy, ..), part)| (&policy.subject, part));
         let mut selectors = PodSelectors::new(selectors, &cluster.namespaces);
         let (mut subjects, mut subject_of) = (Vec::new(), HashMap::new());
         let mut is_used = vec![false; parts.len()];
@@ -103,8 +108,17 @@ impl<'a> Node<'a> {
             found.iter().for_each(|part| is_used[*part] = true);
             let (ingress, egress) = found.iter().partition(|part| parts[**part].1);
             subject_of.insert(pod, subjects.len());
-            subjects.push(Subject { pod, is_ingress: true, parts: ingress });
-            subjects.push(Subject { pod, is_ingress: false, parts: egress });
+            subjects.push(Subject { pod: Some(pod), is_ingress: true, parts: ingress });
+            subjects.push(Subject { pod: Some(pod), is_ingress: false, parts: egress });
+        }
+        let mut places = Vec::new();
+        let is_guarded = parts.iter().any(|(policy, ..)| policy.guards.is_some());
+        for key in [node::HOST, node::SERVICES].into_iter().filter(|_| is_guarded) {
+            let own = Vec::from_iter((0..parts.len()).filter(|part| parts[*part].0.guards == Some(key)));
+            own.iter().for_each(|part| is_used[*part] = true);
+            places.push((key, subjects.len()));
+            subjects.push(Subject { pod: None, is_ingress: true, parts: own });
+            subjects.push(Subject { pod: None, is_ingress: false, parts: Vec::new() });
         }
         let (mut used, mut positions) = (Vec::new(), Vec::new());
         for ((policy, is_ingress, rules), is_used) in parts.into_iter().zip(is_used) {
@@ -118,7 +132,9 @@ impl<'a> Node<'a> {
             }));
         }
         subjects.iter_mut().flat_map(|subject| &mut subject.parts).for_each(|part| *part = positions[*part]);
-        let only_reports = !policies.is_empty() && policies.iter().all(|policy| policy.reports(cluster));
+        let only_reports = !cluster.checks_sources
+            && !policies.is_empty()
+            && policies.iter().all(|policy| policy.reports(cluster));
         Self {
             cluster,
             addresses: PodAddresses::new(cluster),
@@ -126,6 +142,7 @@ impl<'a> Node<'a> {
             subjects,
             only_reports,
             subject_of,
+            places,
         }
     }
 
@@ -156,7 +173,12 @@ impl<'a> Node<'a> {
                 budget.work(1 + rule.ports.names.len())?;
                 names.extend(rule.ports.names.iter().map(|(name, _)| name));
             }
-            let ports = subject.pod.ports.iter().filter(|port| names.contains(&port.name)).cloned();
+            let ports = subject
+                .pod
+                .iter()
+                .flat_map(|pod| pod.ports.iter())
+                .filter(|port| names.contains(&port.name))
+                .cloned();
             let key = (parts, subject.is_ingress.then(|| ports.collect()));
             if let Some(number) = known.get(&key) {
                 return Ok(*number);
@@ -170,8 +192,10 @@ impl<'a> Node<'a> {
             known.insert(key, number);
             Ok(number)
         };
-        for subject in
-            self.subjects.iter().filter(|one| namespace.is_none_or(|name| *name == *one.pod.namespace))
+        for subject in self
+            .subjects
+            .iter()
+            .filter(|one| namespace.is_none_or(|name| one.pod.is_some_and(|pod| *name == *pod.namespace)))
         {
             let enforced = number_of(subject, false)?;
             let reports = self.can_report()
@@ -193,21 +217,20 @@ impl<'a> Node<'a> {
             None => [rule_set::CLOSED; 2],
         };
         let mut tables = PolicyTables::default();
-        for local in &self.cluster.local {
-            let subject = self.subject_of(local);
+        for (key, subject, any_source) in self.entries() {
             let both =
                 [0, 1].map(|next| subject.map_or([rule_set::CLOSED; 2], |first| numbers(first + next)));
             // Policies that only report must not stop a router.
-            let mut flags = if local.any_source || self.only_reports { pod_flags::ANY_SOURCE } else { 0 };
+            let mut flags = if any_source || self.only_reports { pod_flags::ANY_SOURCE } else { 0 };
             let [ingress, egress] =
                 both.map(|[enforced, all]| if all == enforced { rule_set::OPEN } else { all });
             let reporting = PodPolicies { ingress, egress, flags: 0 };
             if reporting.is_isolated() {
-                tables.pods.insert(local.ifindex | REPORTING, reporting);
+                tables.pods.insert(key | REPORTING, reporting);
                 flags |= pod_flags::REPORTS;
             }
             let [ingress, egress] = both.map(|[enforced, _]| enforced);
-            tables.pods.insert(local.ifindex, PodPolicies { ingress, egress, flags });
+            tables.pods.insert(key, PodPolicies { ingress, egress, flags });
         }
         let Some(Draft { classes, rows, .. }) = draft else { return tables };
         let verdicts = rows.iter().flat_map(|&(set, class, ref entries)| {
@@ -227,15 +250,17 @@ impl<'a> Node<'a> {
             let parts = parts.filter(|part| with_reports || !part.reports);
             let mut all: Vec<_> = parts.map(|part| part.policy.origin.clone()).collect();
             all.sort_by_key(|policy| policy.namespace.is_empty());
+            let mut seen = BTreeSet::new();
+            all.retain(|policy| seen.insert(Arc::as_ptr(policy)));
             all
         };
         let mut policies = PoliciesOfPods::new();
-        for local in &self.cluster.local {
-            let Some(first) = self.subject_of(local) else { continue };
+        for (key, first, _) in self.entries() {
+            let Some(first) = first else { continue };
             let both = [first, first + 1];
-            policies.insert(local.ifindex, both.map(|one| of_subject(one, false)));
+            policies.insert(key, both.map(|one| of_subject(one, false)));
             if both.iter().flat_map(|one| &self.subjects[*one].parts).any(|part| self.parts[*part].reports) {
-                policies.insert(local.ifindex | REPORTING, both.map(|one| of_subject(one, true)));
+                policies.insert(key | REPORTING, both.map(|one| of_subject(one, true)));
             }
         }
         policies
@@ -246,6 +271,13 @@ impl<'a> Node<'a> {
         self.cluster.local.len() <= MAX_REPORTING
     }
 
+    /// The keys in the map of pods, each with its first subject, and whether it may send from any address.
+    fn entries(&self) -> impl Iterator<Item = (u32, Option<usize>, bool)> {
+        let pods =
+            self.cluster.local.iter().map(|local| (local.ifindex, self.subject_of(local), local.any_source));
+        pods.chain(self.places.iter().map(|&(key, first)| (key, Some(first), false)))
+    }
+
     fn subject_of(&self, local: &LocalPod) -> Option<usize> {
         self.subject_of.get(local.pod.as_deref()?).copied()
     }
@@ -253,19 +285,28 @@ impl<'a> Node<'a> {
     /// The DNS names in the `admitted` parts.
     pub(crate) fn domains(&self, admitted: &[bool]) -> DomainRules {
         let mut domains = DomainRules::default();
-        let mut has_names = vec![false; self.parts.len()];
+        let mut names = vec![Vec::new(); self.parts.len()];
         for (position, part) in self.parts.iter().enumerate().filter(|(position, _)| admitted[*position]) {
             let peers = part.rules.iter().filter_map(|rule| rule.peer.as_ref()).flat_map(|peer| peer.parts());
             for pattern in peers.filter_map(|peer| peer.domain_pattern()) {
                 domains.patterns.entry(pattern.into()).or_default().insert(part.policy.origin.clone());
-                has_names[position] = true;
+                names[position].push(pattern);
             }
         }
         for local in &self.cluster.local {
-            let subject = self.subject_of(local);
-            if subject.is_some_and(|first| self.subjects[first + 1].parts.iter().any(|part| has_names[*part]))
-            {
+            let Some(first) = self.subject_of(local) else { continue };
+            let parts = self.subjects[first + 1].parts.iter().copied();
+            if parts.clone().any(|part| !names[part].is_empty()) {
                 domains.pods.insert(local.ifindex);
+            }
+            let enforced = parts.filter(|part| !self.parts[*part].reports);
+            let is_global = |part: &usize| self.parts[*part].policy.tier != Tier::Network;
+            let restricting = enforced.clone().filter(|part| self.parts[*part].policy.restricts_lookups);
+            // Tenants cannot add names to a restriction of the administrators.
+            if let Some(is_of_admins) = restricting.map(|part| is_global(&part)).max() {
+                let own =
+                    enforced.filter(|part| !is_of_admins || is_global(part)).flat_map(|part| &names[part]);
+                domains.limits.insert(local.ifindex, own.map(|pattern| Box::from(*pattern)).collect());
             }
         }
         domains

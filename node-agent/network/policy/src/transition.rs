@@ -10,7 +10,7 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
-use skep_abi::policy::{ANY_CLASS, REPORTING, rule_set};
+use skep_abi::policy::{ANY_CLASS, node, rule_set};
 use skep_abi::{Addr, PodPolicies, VerdictKey};
 use skep_dataplane::{PolicyRoom, PolicyTables};
 
@@ -27,9 +27,9 @@ pub(crate) fn steps(old: &PolicyTables, new: &PolicyTables, room: PolicyRoom) ->
     if old == new {
         return Vec::new();
     }
-    // A pod that stops reporting leaves these rule sets like any others. Its entry goes afterwards.
+    // The node, or a pod that stops reporting, leaves these rule sets like any others. Its entry goes afterwards.
     let mut next = Cow::Borrowed(new);
-    for key in old.pods.range(REPORTING..).map(|(key, _)| key).filter(|key| !new.pods.contains_key(key)) {
+    for key in old.pods.range(node::HOST..).map(|(key, _)| key).filter(|key| !new.pods.contains_key(key)) {
         next.to_mut().pods.insert(*key, PodPolicies::default());
     }
     let mut steps = open_steps(old, &next, room).unwrap_or_else(|| reduced_steps(old, &next, room));

@@ -7,8 +7,8 @@ use skep_object::domain;
 use crate::budget::Budget;
 use crate::digest::Id;
 use crate::peer::{Members, Namespaces, Peer, PodSelector, Scope};
-use crate::policy::{Policy, Rule};
-use crate::read::{cluster_network_policy, network_policy};
+use crate::policy::{Action, Policy, Rule, Tier};
+use crate::read::{cluster_network_policy, network_policy, node_policy};
 use crate::rule_set::RuleSet;
 use crate::{Cluster, Pod};
 
@@ -54,8 +54,14 @@ impl Verdicts {
     pub fn new(cluster: &Cluster) -> Self {
         let global =
             cluster.cluster_policies.iter().map(|object| cluster_network_policy(object, &cluster.nodes));
-        let mut policies: Vec<Policy> =
-            cluster.policies.iter().map(|object| network_policy(object)).chain(global).collect();
+        let of_nodes = cluster.node_policies.iter().flat_map(|object| node_policy(object, cluster));
+        let mut policies: Vec<Policy> = cluster
+            .policies
+            .iter()
+            .map(|object| network_policy(object))
+            .chain(global)
+            .chain(of_nodes)
+            .collect();
         policies.sort_unstable_by(Policy::precedence);
         let (reporting, policies) = policies.into_iter().partition(|policy| policy.reports(cluster));
         Self { policies, reporting, namespaces: cluster.namespaces.clone() }
@@ -97,6 +103,33 @@ impl Verdicts {
             &connection.client,
             connection,
         )
+    }
+
+    /// The names of the NodePolicy and of its rule that deny a connection: one from outside to a `place` of this node
+    /// ([`skep_abi::policy::node`]), or else one of a pod.
+    #[must_use]
+    pub fn node_refusal(&self, connection: &Connection<'_>, place: Option<u32>) -> Option<(&str, &str)> {
+        let mut parts =
+            self.policies.iter().filter(|policy| policy.tier == Tier::Node && policy.guards == place);
+        let first = |policy: &'_ Policy| {
+            let (rules, other) = match (place, connection.client.pod) {
+                (Some(_), _) => (policy.ingress.as_ref()?, &connection.client),
+                (None, pod) => (
+                    policy
+                        .egress
+                        .as_ref()
+                        .filter(|_| pod.is_some_and(|pod| self.selects(&policy.subject, pod)))?,
+                    &connection.server,
+                ),
+            };
+            let matches = |rule: &&Rule| {
+                rule.peer.as_ref().is_none_or(|peer| self.is_member(peer, other))
+                    && rule.ports.traffic.contains(connection.protocol, connection.port)
+            };
+            rules.iter().find(matches).map(|rule| rule.action)
+        };
+        let (policy, action) = parts.find_map(|policy| Some((policy, first(policy)?)))?;
+        (action == Action::Deny).then_some((&*policy.origin.name, &*policy.rule.1))
     }
 
     fn refusal(

@@ -45,3 +45,14 @@ pub struct ResolvedDomain {
     /// How long clients may use the addresses.
     pub seconds: u32,
 }
+
+/// Clients that may look up only some names outside the cluster. The agent sends a list of all of them (`POST /lookups`), and gets the
+/// response when that is in force and saved.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct LookupLimit {
+    /// Addresses of clients.
+    pub clients: BTreeSet<IpAddr>,
+    /// The names that they may look up, as in [`DomainWatch::patterns`].
+    pub patterns: BTreeSet<Box<str>>,
+}

@@ -20,7 +20,7 @@ mod trace;
 mod traffic;
 
 pub use capture::CaptureQuery;
-pub use domains::{DomainRequest, DomainWatch, ResolvedDomain, ResolvedDomains};
+pub use domains::{DomainRequest, DomainWatch, LookupLimit, ResolvedDomain, ResolvedDomains};
 pub use durations::Durations;
 pub use event_limit::EventLimit;
 pub use figures::{Figures, FlowHistory, Interval, Measure, Subject, Timeline};

@@ -174,7 +174,10 @@ pub struct AddressReport {
     pub address: String,
     /// Its Services, as `namespace/name`; none for the API servers.
     pub services: Vec<String>,
-    /// Whether this node answers ARP or Neighbor Discovery for it.
+    /// The EgressPolicies that use it instead.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub egress_policies: Vec<String>,
+    /// Whether this node answers ARP or Neighbor Discovery for it, or holds it as an egress address.
     pub held: bool,
     /// Whether this node offers it to its BGP peers.
     pub routed: bool,

@@ -42,7 +42,7 @@ pub struct SeenConnection {
     pub service: Option<ServiceName>,
     /// The server's port.
     pub port: u16,
-    /// `TCP` or `UDP`.
+    /// `TCP`, `UDP` or `SCTP`.
     pub protocol: String,
     /// The latest addresses of the side that is no pod.
     #[serde(skip_serializing_if = "Vec::is_empty")]

@@ -74,6 +74,9 @@ impl RecordConverter {
                 omitted_failures += u64::from(is_failure);
             } else if let Some(event) = self.event(&record, &clocks) {
                 past.add(&event);
+                if event.is_reported() && record.ifindex < skep_abi::policy::node::HOST {
+                    shared.seen.lock().reported(&event, clocks.now.as_second());
+                }
                 if is_live {
                     flows.send(event);
                 }
@@ -99,7 +102,7 @@ impl RecordConverter {
             event.service = Some(service);
         }
         if record.reason == DropReason::Policy as u8
-            && let Some(interface) = self.interface(record.ifindex).cloned()
+            && let Some(interface) = self.subject(record.ifindex)
         {
             let direction = events::direction(record, &interface.addresses);
             Refusal { policies: event.policies, rule: event.rule } = (self.shared.policies)(
@@ -123,6 +126,15 @@ impl RecordConverter {
         let name = service_name(&*self.shared.source, id)?;
         self.services.insert(id, name.clone());
         Some(name)
+    }
+
+    /// The interface whose policies have decided; for those of the node, one without a pod.
+    fn subject(&mut self, ifindex: u32) -> Option<PodAttachment> {
+        if ifindex < skep_abi::policy::node::HOST {
+            return self.interface(ifindex).cloned();
+        }
+        let (uid, namespace, name) = Default::default();
+        Some(PodAttachment { ifindex, addresses: Vec::new(), uid, namespace, name })
     }
 
     /// None if its pod has just gone.

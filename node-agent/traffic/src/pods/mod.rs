@@ -81,6 +81,11 @@ pub fn prometheus(counters: &Counters) -> Exposition {
         let labels = [("place", place), ("reason", reason.name()), ("direction", direction(inbound))];
         family.sample(&labels, packets);
     }
+    if counters.node_reported > 0 {
+        let help = "Connections to the node that reporting NodePolicies would have dropped.";
+        out.family("skep_node_reported_connections_total", Kind::Counter, help)
+            .sample(&[] as &[(&str, &str)], counters.node_reported);
+    }
     out
 }
 
@@ -115,6 +120,7 @@ mod tests {
                 reported: [0, 5],
             }],
             node_drops: vec![(0, Drops { reason: DropReason::NoBackend, packets: 4, ..drops }), (2, drops)],
+            node_reported: 6,
         };
         let text = prometheus(&counters).into_text();
         for line in [
@@ -123,6 +129,7 @@ mod tests {
             r#"skep_pod_transmit_packets_total{namespace="default",pod="web\"0",uid="u1"} 2"#,
             r#"skep_pod_drop_packets_total{namespace="default",pod="web\"0",uid="u1",reason="no_masquerade_port",direction="transmit"} 3"#,
             r#"skep_pod_reported_connections_total{namespace="default",pod="web\"0",uid="u1",direction="transmit"} 5"#,
+            "skep_node_reported_connections_total 6",
             r#"skep_node_drop_packets_total{place="socket",reason="no_backend",direction="transmit"} 4"#,
             r#"skep_node_drop_packets_total{place="uplink",reason="no_masquerade_port",direction="transmit"} 3"#,
         ] {
@@ -137,8 +144,12 @@ mod tests {
         let on = |ifindex, packets| {
             (ifindex, Drops { reason: DropReason::Malformed, inbound: true, packets, bytes: 60 * packets })
         };
-        let text = prometheus(&Counters { pods: vec![], node_drops: vec![on(0, 1), on(2, 3), on(5, 4)] })
-            .into_text();
+        let text = prometheus(&Counters {
+            pods: vec![],
+            node_drops: vec![on(0, 1), on(2, 3), on(5, 4)],
+            node_reported: 0,
+        })
+        .into_text();
         let samples: Vec<&str> = text.lines().filter(|line| line.starts_with("skep_node_drop")).collect();
         let expected = [
             r#"skep_node_drop_packets_total{place="socket",reason="malformed",direction="receive"} 1"#,

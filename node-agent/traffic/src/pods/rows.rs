@@ -63,7 +63,7 @@ mod tests {
             reported: [1, 0],
         };
         let counters =
-            Counters { pods: vec![on(3, "a", 10), on(4, "a", 5), on(5, "b", 1)], node_drops: vec![] };
+            Counters { pods: vec![on(3, "a", 10), on(4, "a", 5), on(5, "b", 1)], ..Counters::default() };
         let rows = rows(&counters);
         assert_eq!(rows.len(), 2);
         assert_eq!(rows[0].traffic, Traffic { rx_packets: 2, rx_bytes: 15, tx_packets: 4, tx_bytes: 30 });

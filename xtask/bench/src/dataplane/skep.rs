@@ -123,6 +123,7 @@ impl Skep {
             node_addr6: None,
             tc: TcMode::Probe,
             xdp: XdpMode::Off,
+            node_port_networks: Vec::new(),
             map_scale: 1,
             memory: u64::MAX,
             lb: LbMode::Snat,

@@ -2,6 +2,7 @@
 //! label of Skep, and those for a program that Skep replaces.
 
 mod keys;
+mod policies;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -49,6 +50,10 @@ fn unread(program: Program) -> &'static str {
     }
 }
 
+fn mistakes_in(group: &str, kind: &str, object: &Value) -> Vec<String> {
+    [mistaken_keys(group, kind, object), policies::contradictions(group, kind, object)].concat()
+}
+
 /// Refuses the mistakes that a write adds. They are only warnings for a write that must not fail for what is stored already: a copy by a
 /// controller or a node, and a request with `fieldValidation=Warn`, by which deleted objects are brought back.
 pub(crate) fn check(
@@ -60,9 +65,9 @@ pub(crate) fn check(
 ) -> Result<(), Status> {
     let (Origin::Client(query), "") = (request.origin, request.subresource) else { return Ok(()) };
     let (group, kind) = (&*request.resource.gvk.group, &*request.resource.gvk.kind);
-    let mut found = mistaken_keys(group, kind, new);
+    let mut found = mistakes_in(group, kind, new);
     if let Some(old) = old.filter(|_| !found.is_empty()) {
-        let stored = mistaken_keys(group, kind, &old.value());
+        let stored = mistakes_in(group, kind, &old.value());
         found.retain(|mistake| !stored.contains(mistake));
     }
     found.truncate(NAMED.0);
@@ -101,7 +106,7 @@ pub fn stored_mistakes(caches: &Caches) -> Vec<String> {
                 (false, Some(_)) => Value::Null,
                 (false, None) => continue,
             };
-            for mistake in mistaken_keys(group, kind, &tree).into_iter().chain(ignored) {
+            for mistake in mistakes_in(group, kind, &tree).into_iter().chain(ignored) {
                 all.entry(mistake)
                     .or_default()
                     .insert((keys::is_copy(kind, &tree), format!("{kind} {}", meta.key())));

@@ -37,7 +37,10 @@ impl Values {
     pub(super) fn wanted(self, key: &str, value: &str) -> Option<String> {
         let is_domain = |entry: &str| {
             let (name, port) = entry.split_once(':').unwrap_or((entry, "1"));
-            domain::pattern(name).is_some() && port.parse::<u16>().is_ok_and(|port| port > 0)
+            let (port, protocol) = port.split_once('/').unwrap_or((port, "TCP"));
+            domain::pattern(name).is_some()
+                && port.parse::<u16>().is_ok_and(|port| port > 0)
+                && ["TCP", "UDP", "SCTP"].contains(&protocol)
         };
         let entries = || value.split(',').map(str::trim).filter(|entry| !entry.is_empty());
         let (is_valid, wanted) = match self {
@@ -109,8 +112,9 @@ pub(super) const ROWS: &[Row] = &[
     annotation("skep.dev/egress-domains", "NetworkPolicy", Values::Domains),
     annotation("skep.dev/endpoint-removal-timeout", "Pod", Values::Duration),
     annotation("skep.dev/http-metrics", "Pod", SWITCH),
-    annotation("skep.dev/report-only", "NetworkPolicy ClusterNetworkPolicy", SWITCH),
+    annotation("skep.dev/report-only", "NetworkPolicy ClusterNetworkPolicy NodePolicy", SWITCH),
     annotation("skep.dev/request-metrics", "Pod Namespace", SWITCH),
+    annotation("skep.dev/restrict-lookups", "NetworkPolicy ClusterNetworkPolicy", SWITCH),
     annotation("skep.dev/routes", "Pod", Values::Routes),
     annotation("skep.dev/service-translation", "Pod", Values::OneOf(&["packet", "socket"])),
     annotation("skep.dev/unreachable-nodes", "Service", Values::OneOf(&["keep"])),

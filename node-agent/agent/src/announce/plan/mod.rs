@@ -8,7 +8,7 @@ use skep_announce::{Interest, Link};
 use skep_dataplane::{ServiceSpec, ServiceView};
 use skep_object::Object;
 use skep_object::well_known::{EXCLUDE_FROM_LOAD_BALANCERS, SHUTTING_DOWN};
-use skep_pools::Pool;
+use skep_pools::{EgressPolicy, Pool};
 use skep_views::{NodeDetails, View as _};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -27,12 +27,78 @@ pub(crate) struct Served {
     pub(super) nodes: Option<usize>,
     /// Namespace and name of the Services.
     pub(super) services: Vec<(String, String)>,
+    /// For an egress address, which only its holder attracts: [`skep_abi::EgressAddress::term`].
+    pub(crate) term: Option<u32>,
+}
+
+/// An address of EgressPolicies.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct ForEgress {
+    pub(crate) address: IpAddr,
+    /// The names of the policies.
+    pub(crate) policies: Vec<String>,
+    /// Its pool, unless it is an address of a node.
+    pub(crate) pool: Option<Arc<Pool>>,
+    /// Whether this node wants to hold it.
+    pub(crate) interest: Interest,
+}
+
+impl ForEgress {
+    /// The address as this node serves it, if it is of a pool. A holder has a `term`.
+    pub(super) fn served(&self, term: Option<u32>) -> Option<Served> {
+        let (address, interest, pool) = (self.address, self.interest, self.pool.clone()?);
+        Some(Served {
+            address,
+            pool,
+            attracts: term.is_some(),
+            interest,
+            nodes: None,
+            services: Vec::new(),
+            term,
+        })
+    }
+}
+
+/// The addresses of all EgressPolicies that a node can hold, for the node with this name and object.
+pub(super) fn for_egress(
+    policies: &[Arc<EgressPolicy>],
+    pools: &[Arc<Pool>],
+    name: &str,
+    node: Option<&Object>,
+) -> Vec<ForEgress> {
+    let details = node.map(NodeDetails::decode).unwrap_or_default();
+    let in_pool = |pool: &Pool| {
+        let selected = node.filter(|node| pool.node_selector.matches(&node.meta().labels));
+        let interest = selected.map_or(Interest::None, |node| interest_of_node(node, &details));
+        if details.spec.unschedulable { interest.min(Interest::LastResort) } else { interest }
+    };
+    let mut all = BTreeMap::new();
+    for (policy, &address) in
+        policies.iter().flat_map(|policy| policy.addresses.iter().map(move |address| (policy, address)))
+    {
+        let (pool, interest) = match (&policy.node, pools.iter().find(|pool| pool.contains(address))) {
+            (Some(holder), _) => (None, if holder == name { Interest::Willing } else { Interest::None }),
+            (None, Some(pool)) => (Some(pool.clone()), in_pool(pool)),
+            (None, None) => continue,
+        };
+        let new = || ForEgress { address, policies: Vec::new(), pool, interest };
+        all.entry(address).or_insert_with(new).policies.push(policy.name.clone());
+    }
+    all.into_values().collect()
 }
 
 #[cfg(test)]
 impl Served {
     pub(crate) fn new(address: IpAddr, pool: Arc<Pool>, attracts: bool) -> Self {
-        Self { address, pool, attracts, interest: Interest::None, nodes: None, services: Vec::new() }
+        Self {
+            address,
+            pool,
+            attracts,
+            interest: Interest::None,
+            nodes: None,
+            services: Vec::new(),
+            term: None,
+        }
     }
 }
 
@@ -70,6 +136,7 @@ pub(super) fn served(view: &ServiceView, pools: &[Arc<Pool>], node: Option<&Obje
                 .iter()
                 .map(|service| (service.namespace.clone(), service.name.clone()))
                 .collect(),
+            term: None,
         }
     };
     users.into_iter().map(one).collect()

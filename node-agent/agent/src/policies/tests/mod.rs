@@ -3,7 +3,7 @@ mod domains;
 use super::*;
 use serde_json::{Value, json};
 use skep_client::Collection;
-use skep_dataplane::{AttachedPod, Error, PodAttachment, PolicyRoom, Result};
+use skep_dataplane::{AttachedPod, EgressRules, Error, PodAttachment, PolicyRoom, Result};
 use skep_memory_api::Api;
 use skep_object::{Object, Reason};
 use skep_testing::wait;
@@ -23,6 +23,7 @@ const PATIENCE: Duration = Duration::from_secs(3600);
 struct Contents {
     attached: Vec<PodAttachment>,
     tables: PolicyTables,
+    egress: EgressRules,
     /// None until something was written.
     active: Option<bool>,
     /// The result of further writes.
@@ -59,6 +60,15 @@ impl PolicyWriter for Maps {
 
     fn connected_peers(&self) -> Result<BTreeSet<IpAddr>> {
         Ok(BTreeSet::new())
+    }
+
+    fn sync_egress_rules(&self, rules: &EgressRules) -> Result<()> {
+        self.0.send_modify(|contents| contents.egress = rules.clone());
+        Ok(())
+    }
+
+    fn has_egress_rules(&self) -> bool {
+        !self.0.borrow().egress.is_empty()
     }
 }
 

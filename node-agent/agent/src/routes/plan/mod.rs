@@ -7,6 +7,7 @@
 use crate::addresses::{parse_subnet, pod_cidrs, subnet};
 use jiff::Timestamp;
 use serde_json::Value;
+use skep_agent_common::subnets::tunnel_address;
 use skep_base::cidr::IpNet;
 use skep_dataplane::TunnelSenders;
 use skep_views::{FromTree as _, NodeDetails};
@@ -169,6 +170,14 @@ pub(crate) struct RoutePlan {
     pub(crate) encrypted_addresses: BTreeSet<IpAddr>,
 }
 
+/// The addresses at which nodes receive the packets for egress addresses.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Endpoints {
+    pub(crate) own: Ipv4Addr,
+    /// Those of the other nodes, each with the node's pod CIDRs.
+    pub(crate) others: Vec<(Ipv4Addr, Vec<IpNet>)>,
+}
+
 /// How packets get to the pods of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Path {
@@ -248,6 +257,18 @@ impl RoutePlan {
                 self.encrypted_addresses.extend((!node.encrypts_only_pods).then_some(ip));
             }
         }
+    }
+
+    /// With encryption, these are the nodes' addresses in the tunnel. None until this node has a pod CIDR.
+    pub(crate) fn endpoints(&self, is_encrypted: bool) -> Option<Endpoints> {
+        let endpoint = |node: Ipv4Addr, pods: &IpNet| match tunnel_address(pods) {
+            IpAddr::V4(in_tunnel) => Some(if is_encrypted { in_tunnel } else { node }),
+            IpAddr::V6(_) => None,
+        };
+        let of_peer =
+            |peer: &Peer| Some((endpoint(peer.node, &peer.pods)?, self.pods.get(&peer.name)?.clone()));
+        let own = self.own.ranges.iter().find_map(|pods| endpoint(self.own.ip?, pods))?;
+        Some(Endpoints { own, others: self.peers.iter().filter_map(of_peer).collect() })
     }
 
     /// The nodes that are reached through the VXLAN tunnel.

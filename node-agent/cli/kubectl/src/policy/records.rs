@@ -15,7 +15,8 @@ const TOLERANCE: i64 = 60;
 const SHORT: i64 = 86_400;
 
 /// The kinds of traffic that are never recorded.
-pub(super) const NEVER_SEEN: &str = "Not recorded: UDP without a Service, SCTP, ICMP, and connections that are older than Skep on their node.";
+pub(super) const NEVER_SEEN: &str = "Not recorded: ICMP, connections that are older than Skep on their node, and UDP without a Service \
+                                     and SCTP unless a policy has reported them.";
 
 /// A side of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -5,7 +5,7 @@
 
 use crate::failure::{Failure, Notification};
 use crate::message::{self, GracefulRestart, KEEPALIVE, Message, Open};
-use crate::model::{Communities, Family, NextHops, Peer, Routes};
+use crate::model::{Attributes, Family, NextHops, Peer, Routes};
 use crate::update::{self, Path};
 use skep_base::cidr::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
@@ -263,17 +263,17 @@ impl Session {
         for &family in &self.agreed.families {
             let Some(next_hop) = self.next_hops.of(family) else { continue };
             let in_full = self.due_in_full.remove(&family);
-            let mut changed: BTreeMap<&Communities, Vec<IpNet>> = BTreeMap::new();
-            for (prefix, communities) in self.wanted.iter().filter(|(prefix, _)| Family::of(prefix) == family)
+            let mut changed: BTreeMap<&Attributes, Vec<IpNet>> = BTreeMap::new();
+            for (prefix, attributes) in self.wanted.iter().filter(|(prefix, _)| Family::of(prefix) == family)
             {
                 self.agreed.routes += 1;
-                if in_full.is_some() || before.get(prefix) != Some(communities) {
-                    changed.entry(communities).or_default().push(*prefix);
+                if in_full.is_some() || before.get(prefix) != Some(attributes) {
+                    changed.entry(attributes).or_default().push(*prefix);
                 }
             }
             let path = Path { external_as, has_four_byte_as, next_hop };
-            for (communities, prefixes) in changed {
-                update::announce(&mut self.output, path, communities, &prefixes);
+            for (attributes, prefixes) in changed {
+                update::announce(&mut self.output, path, attributes, &prefixes);
             }
             let is_gone = |prefix: &IpNet| Family::of(prefix) == family && !self.wanted.contains_key(prefix);
             let gone: Vec<IpNet> = before.keys().copied().filter(is_gone).collect();

@@ -112,7 +112,7 @@ fn open_says_whether_forwarding_was_kept() {
 #[test]
 fn end_of_rib_follows_all_routes_of_its_family() {
     let mut wire = Wire::opened(OWN_AS);
-    let communities = Communities { standard: [0xffff_ff01].into(), large: [[1, 2, 3]].into() };
+    let communities = Attributes { standard: [0xffff_ff01].into(), large: [[1, 2, 3]].into(), metric: None };
     let mut all = Routes::clone(&routes(&["2001:db8:1::/48"]));
     all.insert(cidr::parse("198.51.100.7/32").unwrap(), Arc::new(communities));
     assert_eq!(wire.announce(Arc::new(all)), []);
@@ -163,10 +163,11 @@ fn only_differences_are_sent_until_the_peer_asks_for_all() {
 
 #[test]
 fn thousands_of_prefixes_fill_their_messages() {
-    let most = Communities { standard: (0..201).collect(), large: (0..201).map(|n| [n; 3]).collect() };
+    let most =
+        Attributes { standard: (0..201).collect(), large: (0..201).map(|n| [n; 3]).collect(), metric: None };
     for (net, communities, messages) in [
-        ("10.0.0.0/8", Communities::default(), 7),
-        ("2001:db8::/32", Communities::default(), 22),
+        ("10.0.0.0/8", Attributes::default(), 7),
+        ("2001:db8::/32", Attributes::default(), 22),
         ("2001:db8::/32", most, 105),
     ] {
         let (net, communities) = (cidr::parse(net).unwrap(), Arc::new(communities));

@@ -1,6 +1,7 @@
 //! [`Dataplane`], the handle that an agent uses.
 
 mod connections;
+mod egress;
 mod growth;
 mod pools;
 mod remotes;
@@ -69,6 +70,8 @@ struct Inner {
     new_addresses: NewAddresses,
     local_backends: LocalBackends,
     policies: Policies,
+    /// A copy of the map, once it has been read.
+    egress_rules: Option<crate::EgressRules>,
     /// The network namespaces that were passed to [`Dataplane::add_namespace`].
     namespaces: PodNamespaces,
     /// The uplinks that were last passed to [`Dataplane::sync_uplinks`].
@@ -111,6 +114,7 @@ impl Dataplane {
             new_addresses,
             local_backends,
             policies,
+            egress_rules: None,
             namespaces,
             uplinks,
             growth,
@@ -247,7 +251,7 @@ impl Dataplane {
     /// # Errors
     /// When they cannot be read or written.
     pub fn sync_addresses(&self) -> Result<usize> {
-        let desired = net::node_addresses()?;
+        let desired = net::node_addresses(&self.config.node_port_networks)?;
         self.inner.lock().maps.sync_node_addrs(&desired)
     }
 

@@ -9,7 +9,7 @@ use std::borrow::Cow;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use skep_abi::policy::{ANY_CLASS, REPORTING, rule_set, verdict};
+use skep_abi::policy::{ANY_CLASS, REPORTING, node, rule_set, verdict};
 use skep_abi::{Addr, PodPolicies, VerdictKey, limits};
 
 use crate::error::Error;
@@ -106,13 +106,14 @@ pub(crate) struct Plan {
     pub(crate) last: Vec<Write>,
 }
 
-/// The rule sets of the attached pods: those of the tables, or for a pod that they lack, its current ones.
+/// The rule sets of the node and of the attached pods: those of the tables, or for a pod that they lack, its current ones.
 pub(crate) fn rule_sets(
     attached: impl IntoIterator<Item = u32>,
     current: &BTreeMap<u32, PodPolicies>,
     desired: &BTreeMap<u32, PodPolicies>,
 ) -> BTreeMap<u32, PodPolicies> {
-    let entries = attached.into_iter().flat_map(|ifindex| {
+    let of_node = [node::HOST, node::SERVICES].into_iter().filter(|key| desired.contains_key(key));
+    let entries = attached.into_iter().chain(of_node).flat_map(|ifindex| {
         let known = if desired.contains_key(&ifindex) { desired } else { current };
         let reporting = known.get_key_value(&(ifindex | REPORTING)).map(|(key, sets)| (*key, *sets));
         [(ifindex, known.get(&ifindex).copied().unwrap_or(CLOSED))].into_iter().chain(reporting)
@@ -237,7 +238,7 @@ fn removals(current: &PolicyTables, desired: &PolicyTables) -> Vec<Write> {
 
 /// Entries of `to` that `from` lacks or has with another value, in descending order: a prefix comes before the shorter
 /// ones that contain it, so it never has their new value for a moment.
-fn changed<K: Ord + Copy, V: PartialEq + Copy>(
+pub(crate) fn changed<K: Ord + Copy, V: PartialEq + Copy>(
     from: &BTreeMap<K, V>,
     to: &BTreeMap<K, V>,
 ) -> impl Iterator<Item = (K, V)> {
@@ -249,7 +250,7 @@ fn changed<K: Ord + Copy, V: PartialEq + Copy>(
 }
 
 /// Keys of `from` that `to` lacks, in ascending order: a prefix comes before the longer ones that it contains.
-fn gone<K: Ord + Copy, V>(from: &BTreeMap<K, V>, to: &BTreeMap<K, V>) -> impl Iterator<Item = K> {
+pub(crate) fn gone<K: Ord + Copy, V>(from: &BTreeMap<K, V>, to: &BTreeMap<K, V>) -> impl Iterator<Item = K> {
     let mut kept = to.keys().peekable();
     from.keys().copied().filter(move |key| {
         while kept.next_if(|other| *other < key).is_some() {}

@@ -74,7 +74,7 @@ pub fn sets(view: &ServiceView) -> (Vec<Set>, Vec<Conflict>) {
 pub(crate) fn sets_beside(api: &[HostPort], view: &ServiceView) -> (Vec<Set>, Vec<Conflict>) {
     let mut services: Vec<_> = view.services.iter().collect();
     services.sort_by_key(|s| (&s.namespace, &s.name));
-    let api: Vec<Set> = api.iter().map(of_host_port).collect();
+    let api: Vec<Set> = api.iter().map(|port| of_host_port(port, flags::API)).collect();
     let mut claims = Claims { taken: api.iter().flat_map(Set::keys).collect(), conflicts: Vec::new() };
     let mut claimed = Vec::new();
     for service in services {
@@ -95,7 +95,7 @@ pub(crate) fn sets_beside(api: &[HostPort], view: &ServiceView) -> (Vec<Set>, Ve
     let mut host_ports: Vec<_> = view.host_ports.iter().collect();
     host_ports.sort();
     for port in host_ports {
-        let mut set = of_host_port(port);
+        let mut set = of_host_port(port, 0);
         claims.take(&mut set, (&port.namespace, &port.name), port.protocol, |_| true);
         if !set.fronts.is_empty() {
             sets.push(set);
@@ -263,7 +263,7 @@ fn range(network: &Network) -> (Addr, u8) {
     (Addr::from(network.addr), network.bits())
 }
 
-fn of_host_port(port: &HostPort) -> Set {
+fn of_host_port(port: &HostPort, further_flags: u32) -> Set {
     let v4 = port.addr.is_ipv4();
     let ip = port.host_ip.filter(|ip| !ip.is_unspecified()).unwrap_or(unspecified(v4));
     let key = ServiceKey::new(Addr::from(ip), port.host_port.to_be(), port.protocol.number());
@@ -271,7 +271,7 @@ fn of_host_port(port: &HostPort) -> Set {
         return Set::default();
     }
     Set {
-        fronts: vec![(key, Front { flags: 0 })],
+        fronts: vec![(key, Front { flags: flags::HOST_PORT | further_flags })],
         targets: vec![Target { addr: Addr::from(port.addr), port: port.port.to_be(), local: true }],
         local_count: 1,
         kept: (port.protocol.number(), vec![(Addr::from(port.addr), port.port.to_be())]),

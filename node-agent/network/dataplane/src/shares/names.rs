@@ -26,7 +26,7 @@ pub enum OwnerName {
     },
     /// A Service, as `namespace/name`.
     Service(String),
-    /// A host port, or a Service that was deleted.
+    /// A host port, a Service that was deleted, or a pod of another node that uses an egress address of this one.
     OtherFrontEnd,
     /// A pod that was deleted.
     Gone,
@@ -49,7 +49,7 @@ impl fmt::Display for OwnerName {
             Self::Node => f.write_str("the node's own network"),
             Self::Pod { namespace, name, .. } => write!(f, "pod {namespace}/{name}"),
             Self::Service(name) => write!(f, "Service {name}"),
-            Self::OtherFrontEnd => f.write_str("a host port or a deleted Service"),
+            Self::OtherFrontEnd => f.write_str("a host port, a deleted Service or a pod of another node"),
             Self::Gone => f.write_str("a deleted pod"),
         }
     }

@@ -130,7 +130,7 @@ impl LiveMaps {
     /// # Errors
     /// When the map cannot be read.
     pub fn is_node(&self, address: IpAddr) -> Result<bool> {
-        self.has_node_addr(address.into())
+        Ok(self.node_addr(address.into())?.is_some())
     }
 
     /// What forwards the packets of pods.
@@ -172,8 +172,8 @@ impl ServiceMaps for LiveMaps {
         Ok(optional("RANGES", self.ranges.get(&key, 0))?.is_some())
     }
 
-    fn has_node_addr(&self, addr: Addr) -> Result<bool> {
-        Ok(optional("NODE_ADDRS", self.node_addrs.get(&Raw(addr), 0))?.is_some())
+    fn node_addr(&self, addr: Addr) -> Result<Option<NodeAddr>> {
+        Ok(optional("NODE_ADDRS", self.node_addrs.get(&Raw(addr), 0))?.map(|own| own.0))
     }
 
     fn excludes(&self, addr: IpAddr) -> Result<bool> {

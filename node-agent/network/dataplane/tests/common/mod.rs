@@ -127,6 +127,7 @@ impl Sandbox {
             tc: TcMode::Probe,
             xdp: XdpMode::Off,
             lb: LbMode::Snat,
+            node_port_networks: Vec::new(),
             map_scale: 1,
             memory: u64::MAX,
         }

@@ -4,9 +4,13 @@
 //! The agent says which names matter, by requests that wait for something new. What it has not confirmed is repeated, so nothing is lost
 //! when either process restarts. Responses with addresses that it has allowed do not wait, nor does any without an agent.
 
+mod limits;
+
 use crate::core::addresses_of;
 use hickory_proto::rr::{Name, Record};
+use limits::Limits;
 use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
 use skep_base::file::{self, Durability};
 use skep_object::domain;
 use skep_reports::{DomainRequest, DomainWatch, ResolvedDomain, ResolvedDomains};
@@ -63,6 +67,8 @@ struct State {
 
 /// The DNS names in network policies.
 pub struct PolicyDomains {
+    /// Which pods may look up only those.
+    pub limits: Limits,
     /// Whether there are any.
     are_watched: AtomicBool,
     state: Mutex<State>,
@@ -79,11 +85,11 @@ pub struct PolicyDomains {
     file: PathBuf,
 }
 
-/// The patterns that an earlier process has left.
-fn load(file: &Path) -> io::Result<BTreeSet<Box<str>>> {
+/// What an earlier process has left in a file.
+fn load<T: DeserializeOwned + Default>(file: &Path) -> io::Result<T> {
     match std::fs::read(file) {
         Ok(json) => Ok(serde_json::from_slice(&json)?),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(BTreeSet::new()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(T::default()),
         Err(error) => Err(error),
     }
 }
@@ -181,13 +187,14 @@ impl PolicyDomains {
     /// Starts with the names that an earlier process has left in a directory.
     pub fn open(dir: &Path) -> Self {
         let file = dir.join("domains.json");
-        let patterns = load(&file).unwrap_or_else(|error| {
+        let patterns: BTreeSet<Box<str>> = load(&file).unwrap_or_else(|error| {
             tracing::warn!(file = %file.display(), %error, "cannot read the names in network policies; the agent will send them again");
             BTreeSet::new()
         });
         // The clock, so that the agent's confirmations for an earlier process mean nothing.
         let number = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_nanos() as u64);
         PolicyDomains {
+            limits: Limits::open(dir),
             are_watched: AtomicBool::new(!patterns.is_empty()),
             state: Mutex::new(State {
                 watch: DomainWatch { patterns, exempt: BTreeSet::new() },

@@ -113,7 +113,7 @@ fn read_domain(Raw(name): &Raw) -> Result<Arc<Peer>, String> {
 }
 
 /// Reads the fields `namespaces` and `pods` of a subject or peer.
-fn read_pods(peer: &ClusterPeer) -> Result<PodSelector, String> {
+pub(super) fn read_pods(peer: &ClusterPeer) -> Result<PodSelector, String> {
     if !peer.namespaces.is_null() {
         let scope = Scope::Selected(selector(&peer.namespaces)?);
         return Ok(PodSelector { scope, pods: LabelSelector::default() });
@@ -122,7 +122,7 @@ fn read_pods(peer: &ClusterPeer) -> Result<PodSelector, String> {
     Ok(PodSelector { scope: Scope::Selected(selector(&pods.namespaces)?), pods: selector(&pods.pods)? })
 }
 
-fn read_protocols(list: &[Protocol]) -> Result<Ports, String> {
+pub(super) fn read_protocols(list: &[Protocol]) -> Result<Ports, String> {
     if list.is_empty() { Ok(Ports::all()) } else { list.iter().map(read_protocol).collect() }
 }
 

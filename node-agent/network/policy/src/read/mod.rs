@@ -2,6 +2,7 @@
 
 mod cluster;
 mod network;
+mod node;
 
 use std::sync::Arc;
 
@@ -16,6 +17,7 @@ use crate::traffic::Range;
 pub(crate) use cluster::cluster_network_policy;
 pub use cluster::selects_nodes;
 pub(crate) use network::network_policy;
+pub(crate) use node::node_policy;
 
 fn selector(value: &Value) -> Result<LabelSelector, String> {
     peer::selector(value).ok_or_else(|| format!("{value} is not a label selector"))

@@ -13,7 +13,8 @@ use crate::peer::{Peer, PodSelector, Scope};
 use crate::policy::{Action, Policy, Ports, Rule, Tier};
 use crate::traffic::{ALL_PORTS, PROTOCOLS, Traffic};
 
-/// The annotation with DNS names to which the pods of a policy may connect, separated by commas: `NAME` for all ports, or `NAME:PORT`.
+/// The annotation with DNS names to which the pods of a policy may connect, separated by commas: `NAME` for all ports, `NAME:PORT`, or
+/// `NAME:PORT/PROTOCOL`.
 const DOMAINS: &str = "skep.dev/egress-domains";
 
 /// Reads a NetworkPolicy. Its pods are isolated even if none of its rules can be read.
@@ -77,10 +78,14 @@ fn add_domains(policy: &mut Policy, names: &str) {
 fn read_domain(entry: &str) -> Result<Rule, String> {
     let (name, ports) = match entry.split_once(':') {
         None => (entry, Ports::all()),
-        Some((name, number)) => {
+        Some((name, ports)) => {
+            let (number, protocols) = match ports.split_once('/') {
+                None => (ports, PROTOCOLS.to_vec()),
+                Some((number, name)) => (number, vec![protocol(&name.into())?]),
+            };
             let port = port(&number.parse::<u64>().map_or_else(|_| number.into(), Value::from))?;
             let of_protocol = |protocol| Ports::from(Traffic::range(protocol, (port, port)));
-            (name, PROTOCOLS.into_iter().map(of_protocol).collect())
+            (name, protocols.into_iter().map(of_protocol).collect())
         }
     };
     Ok(Rule::new(Action::Accept, Some(vec![domain_peer(name)?]), ports))
@@ -137,10 +142,12 @@ fn read_peer(peer: &NetworkPeer, namespace: &str) -> Result<Arc<Peer>, String> {
     Ok(Peer::pods(PodSelector { scope, pods: selector(pods)? }))
 }
 
+fn protocol(name: &Value) -> Result<u8, String> {
+    proto::from_api(name.as_str()).ok_or_else(|| format!("{name} is none of TCP, UDP and SCTP"))
+}
+
 fn read_ports(ports: &NetworkPort) -> Result<Ports, String> {
-    let name = &*ports.protocol;
-    let protocol =
-        proto::from_api(name.as_str()).ok_or_else(|| format!("{name} is none of TCP, UDP and SCTP"))?;
+    let protocol = protocol(&ports.protocol)?;
     let range = match (&*ports.first, &*ports.last) {
         (Value::Null, Value::Null) => ALL_PORTS,
         (Value::String(name), Value::Null) => return Ok(Ports::named(name, Some(protocol))),

@@ -138,6 +138,16 @@ impl Ledger {
         self.connections.insert(key, new);
     }
 
+    /// Whether such connections are recorded with a Service in between.
+    pub(super) fn has_service(&self, seen: &SeenConnection, is_pod: IsPod<'_>) -> bool {
+        let (client, server, port, protocol, _) = key(seen, is_pod);
+        let first = (client, server, port, protocol, Some(ServiceName::default()));
+        let next = self.connections.range(&first..).next();
+        next.is_some_and(|(key, _)| {
+            (&key.0, &key.1, key.2, &key.3) == (&first.0, &first.1, first.2, &first.3)
+        })
+    }
+
     /// Notes that the eBPF programs had no room for connections.
     pub(super) fn omit(&mut self, now: i64) {
         (self.omitted_at, self.change) = (Some(now), self.change.max(Change::Details));

@@ -11,7 +11,8 @@ use skep_agent_common::pod_view::PodView;
 use skep_base::file::{self, Durability};
 use skep_client::PodCidrs;
 use skep_object::Object;
-use skep_reports::{EdgeReport, SeenConnection, SeenPod, SeenTraffic};
+use skep_reports::{EdgeReport, FlowEvent, SeenConnection, SeenPod, SeenTraffic};
+use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -23,6 +24,8 @@ pub const FILE: &str = "seen-connections.json";
 const OVERLAP: Duration = Duration::from_secs(20);
 /// Maximum number of labels and of named ports that are kept of a pod.
 const MAX_OF_POD: usize = 64;
+/// Maximum number of different reports between two readings.
+const MAX_REPORTS: usize = 1024;
 
 /// The time for which a change is not written; meanwhile the eBPF maps have the connections. A large file is written so rarely that the
 /// disk gets about a kilobyte a second.
@@ -43,6 +46,8 @@ pub(super) struct SeenRecords {
     written: Instant,
     /// The connections for which the eBPF programs had no room, at the last reading.
     omitted: Option<u64>,
+    /// What policies have reported since then, by addresses, port and protocol.
+    reports: BTreeMap<(String, String, u16, String), SeenConnection>,
 }
 
 fn is_pod(ranges: &PodCidrs) -> impl Fn(&str) -> bool {
@@ -70,7 +75,7 @@ impl SeenRecords {
         let ledger =
             earlier.map_or_else(|| Ledger::new(now), |earlier| Ledger::of(earlier, &is_pod(&ranges)));
         domains.add(Origin::Dns, ledger.domains());
-        Self { ledger, ranges, file, written: Instant::now(), omitted: None }
+        Self { ledger, ranges, file, written: Instant::now(), omitted: None, reports: BTreeMap::new() }
     }
 
     /// How long ago the edges were used that [`Self::record`] needs.
@@ -88,22 +93,48 @@ impl SeenRecords {
             let is_open = edge.protocol == "TCP" && edge.opened > edge.closed;
             let last = if is_open { now } else { now - edge.idle_seconds as i64 };
             let EdgeReport { client, server, service, port, protocol, .. } = edge;
-            let mut names = domains.resolved(&client, &server);
-            if names.is_empty() {
-                names.push(String::new());
-            }
             let seen =
                 SeenConnection { client, server, service, port, protocol, last, ..SeenConnection::default() };
-            for name in names {
-                let mut seen = seen.clone();
-                seen.server.domain = name;
-                self.ledger.add(seen, &is_pod(&self.ranges));
+            self.add(&seen, domains);
+        }
+        for seen in std::mem::take(&mut self.reports).into_values() {
+            if !self.ledger.has_service(&seen, &is_pod(&self.ranges)) {
+                self.add(&seen, domains);
             }
         }
         if self.omitted.replace(omitted).is_some_and(|before| omitted > before) {
             self.ledger.omit(now);
         }
         self.ledger.advance(now);
+    }
+
+    /// Adds a connection under each DNS name of its server.
+    fn add(&mut self, seen: &SeenConnection, domains: &mut Domains) {
+        let mut names = domains.resolved(&seen.client, &seen.server);
+        if names.is_empty() {
+            names.push(String::new());
+        }
+        for name in names {
+            let mut seen = seen.clone();
+            seen.server.domain = name;
+            self.ledger.add(seen, &is_pod(&self.ranges));
+        }
+    }
+
+    /// Keeps the report of a pod's policy for the next reading, if it may have no edge.
+    pub(super) fn reported(&mut self, event: &FlowEvent, now: i64) {
+        let FlowEvent { client, server, server_port: port, protocol, .. } = event;
+        if !matches!(protocol.as_str(), "UDP" | "SCTP") {
+            return;
+        }
+        let key = (client.address.clone(), server.address.clone(), *port, protocol.clone());
+        if self.reports.len() >= MAX_REPORTS && !self.reports.contains_key(&key) {
+            return self.ledger.omit(now);
+        }
+        let (client, server, protocol) = (client.clone(), server.clone(), protocol.clone());
+        let seen =
+            SeenConnection { client, server, port: *port, protocol, last: now, ..SeenConnection::default() };
+        self.reports.insert(key, seen);
     }
 
     /// Records a version of a pod of this node; `is_deleted` for its last one.
@@ -212,6 +243,26 @@ mod tests {
         std::fs::write(dir.path().join(FILE), "{\"version\": 1, \"conn").unwrap();
         let third = open(&mut domains, 900).report();
         assert_eq!((third.since, third.connections.len()), (900, 0));
+    }
+
+    #[test]
+    fn reported_datagrams_are_recorded_unless_a_service_has_led_to_their_server() {
+        let (dir, mut domains) = (tempfile::tempdir().unwrap(), Domains::default());
+        let mut records = SeenRecords::open(dir.path(), Vec::new().into(), &mut domains, 100);
+        let client = Peer { address: "10.0.0.1".into(), workload: "web".into(), ..Peer::default() };
+        let server = Peer { address: "192.0.2.1".into(), ..Peer::default() };
+        for (server_port, protocol) in [(53, "UDP"), (123, "UDP"), (443, "TCP"), (0, "ICMP")] {
+            let (client, server, protocol) = (client.clone(), server.clone(), protocol.into());
+            records
+                .reported(&FlowEvent { client, server, server_port, protocol, ..FlowEvent::default() }, 110);
+        }
+        let service = Some(skep_reports::ServiceName::default());
+        let edge =
+            EdgeReport { client, server, service, port: 53, protocol: "UDP".into(), ..EdgeReport::default() };
+        records.record(vec![edge], 0, &mut domains, 115);
+        let found =
+            Vec::from_iter(records.report().connections.iter().map(|one| (one.port, one.service.is_some())));
+        assert_eq!(found, [(53, true), (123, false)]);
     }
 
     #[test]

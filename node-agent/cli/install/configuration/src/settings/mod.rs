@@ -185,7 +185,8 @@ impl Settings {
                     flags.extend(setting.values.iter().flat_map(|value| [flag.clone(), value.clone()]))
                 }
                 // The daemons read an empty text as an invalid value, not as none.
-                Kind::Joined | Kind::Labels | Kind::Pairs | Kind::Taints if setting.values.is_empty() => {}
+                Kind::Joined | Kind::Labels | Kind::Networks | Kind::Pairs | Kind::Taints
+                    if setting.values.is_empty() => {}
                 _ => flags.extend([flag, setting.values.join(",")]),
             }
         }

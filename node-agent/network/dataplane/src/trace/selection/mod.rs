@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use skep_abi::packet::is_loopback;
 use skep_abi::remote::{ALTERNATIVES, alternative};
 use skep_abi::service::{Origin, backend_flags, client_hash, flags, select};
-use skep_abi::{Addr, Affinity, AffinityKey, Backend, DropReason, Service, ServiceKey, SlotKey};
+use skep_abi::{Addr, Affinity, AffinityKey, Backend, DropReason, NodeAddr, Service, ServiceKey, SlotKey};
 
 use crate::error::Result;
 use crate::model::{Protocol, ServiceSpec, ServiceView};
@@ -27,8 +27,8 @@ pub(super) trait ServiceMaps {
     fn affinity(&self, key: AffinityKey) -> Result<Option<Affinity>>;
     /// Whether an address is in the source ranges of a Service.
     fn has_source(&self, service: u32, addr: Addr) -> Result<bool>;
-    /// Whether the node has this address.
-    fn has_node_addr(&self, addr: Addr) -> Result<bool>;
+    /// An entry of `NODE_ADDRS`.
+    fn node_addr(&self, addr: Addr) -> Result<Option<NodeAddr>>;
     /// Whether `REMOTES` excludes this address now.
     fn excludes(&self, addr: IpAddr) -> Result<bool>;
 }
@@ -130,7 +130,7 @@ pub(super) fn translate(
     let own = key_of(to, protocol);
     let (key, is_node_port) = if maps.service(own)?.is_some() {
         (own, false)
-    } else if has_node_addr(maps, client, own.addr)? {
+    } else if serves_node_port(maps, client, own)? {
         (node_port(own), true)
     } else {
         return Ok(None);
@@ -146,12 +146,15 @@ pub(super) fn translate(
     Ok(Some(Translation { is_node_port, choice, ..Translation::default() }))
 }
 
-/// Whether an address means the node, for this client.
-fn has_node_addr(maps: &impl ServiceMaps, client: &Client, addr: Addr) -> Result<bool> {
-    match addr.as_v4() {
-        Some(word) if is_loopback(word) => Ok(client.is_node),
-        _ => maps.has_node_addr(addr),
+/// Whether the client reaches a front end on all addresses of the node by this key.
+fn serves_node_port(maps: &impl ServiceMaps, client: &Client, key: ServiceKey) -> Result<bool> {
+    if key.addr.as_v4().is_some_and(is_loopback) {
+        return Ok(client.is_node);
     }
+    Ok(maps
+        .node_addr(key.addr)?
+        .zip(maps.service(node_port(key))?)
+        .is_some_and(|(own, front_end)| own.serves(&front_end)))
 }
 
 /// Whether packets are translated instead of the socket: if the pod asks for it, for SCTP, which has no hook, and for source

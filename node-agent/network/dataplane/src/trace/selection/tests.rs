@@ -42,8 +42,8 @@ impl ServiceMaps for Memory {
         Ok(self.tables.ranges.iter().any(|(range, _)| is_same(range)))
     }
 
-    fn has_node_addr(&self, addr: Addr) -> Result<bool> {
-        Ok(IpAddr::from(addr).to_string() == NODE)
+    fn node_addr(&self, addr: Addr) -> Result<Option<NodeAddr>> {
+        Ok((IpAddr::from(addr).to_string() == NODE).then(NodeAddr::default))
     }
 
     fn excludes(&self, addr: IpAddr) -> Result<bool> {
