@@ -11,6 +11,7 @@ mod flags;
 mod limits;
 mod network;
 mod plan;
+mod policies;
 mod report;
 mod source;
 mod target;

@@ -3,7 +3,7 @@
 use crate::add_ons::is_among;
 use crate::report::name_of;
 use crate::views::{CiliumConfig, SourceObject, Workload, host_paths, variable};
-use crate::{Report, balancers};
+use crate::{Report, balancers, policies};
 use serde_json::Value;
 use skep_foreign_flags::replaced;
 use skep_object::json::{is_deleting, list};
@@ -246,6 +246,8 @@ pub(crate) fn is_abandoned(group: &str, object: &SourceObject, gone: [bool; 2], 
         report.problem("These plans would go on upgrading the old distribution, and drain nodes for it. Delete them first.", name);
     } else if !is_gone || kind == "ClusterNetworkPolicy" && group.ends_with("k8s.io") {
         return false;
+    } else if policies::is_attempted(object) {
+        // The translation reports the result.
     } else if is_replaced(group, object) {
         let text = "Skep does not enforce these policies: what only they forbid is allowed. Write them as NetworkPolicies or as \
                     ClusterNetworkPolicies of policy.networking.k8s.io first, or use --keep-network.";

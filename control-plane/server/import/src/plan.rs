@@ -6,7 +6,7 @@ use crate::network::Network;
 use crate::report::name_of;
 use crate::source::{Form, Kind};
 use crate::views::SourceObject;
-use crate::{Options, Record, Report, Settings, add_ons, balancers, limits};
+use crate::{Options, Record, Report, Settings, add_ons, balancers, limits, policies};
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use serde_json::{Value, json};
@@ -57,7 +57,7 @@ pub(crate) struct Plan {
     /// What replaces the add-ons that are left out.
     add_ons: HashSet<&'static str>,
     /// The objects on which the load balancers depend, as they are stored.
-    of_balancers: Vec<SourceObject>,
+    for_translation: Vec<SourceObject>,
     /// The volumes of claims that were deleted.
     endangered: HashSet<String>,
     /// UIDs of the objects that are kept.
@@ -156,8 +156,8 @@ impl Plan {
         if replaces_network {
             limits::without_network(&object, &name, &mut self.report);
         }
-        if balancers::needs(&object) {
-            self.of_balancers.push(SourceObject::new(object.tree.clone()));
+        if balancers::needs(&object) || policies::needs(&object) {
+            self.for_translation.push(SourceObject::new(object.tree.clone()));
         }
         let (mut resource, mut records, mut tree) = (kind.resource(), Vec::new(), object.tree.take());
         if let Form::BuiltIn(row) = &kind.form {
@@ -370,15 +370,15 @@ impl Plan {
         orphans
     }
 
-    /// The records that depend on all objects: the settings, and the objects of load balancers. They replace earlier ones.
+    /// The records that depend on all objects: the settings, and the translated objects. They replace earlier ones.
     pub(crate) fn finish(&mut self, options: &Options, now: jiff::Timestamp) -> Result<Vec<Record>> {
         let (mut objects, has_metallb) = (Vec::new(), self.add_ons.contains(add_ons::METALLB));
         if !self.keep_network {
-            objects = balancers::translate(&self.of_balancers, has_metallb, &mut self.report);
+            objects = balancers::translate(&self.for_translation, has_metallb, &mut self.report);
         }
         let uses_nodes =
             self.add_ons.contains(add_ons::SERVICE_LB) || self.flags.has_service_lb && objects.is_empty();
-        let nodes = self.of_balancers.iter().filter(|one| one.kind == "Node");
+        let nodes = self.for_translation.iter().filter(|one| one.kind == "Node");
         let is_excluded = |node: &SourceObject| node.label(EXCLUDED).is_some();
         if (uses_nodes || !objects.is_empty()) && nodes.clone().map(is_excluded).min() == Some(true) {
             self.report.problem(&format!("All nodes have the label {EXCLUDED}, so none would serve a load balancer. Remove it from some."), "");
@@ -393,6 +393,9 @@ impl Plan {
             let text = format!("ServiceLB did not use these nodes, so they get the label {EXCLUDED}.");
             self.report.change(&text, &name_of(&node));
             objects.push(node.tree);
+        }
+        if !self.keep_network {
+            objects.extend(policies::translate(&self.for_translation, &mut self.report));
         }
         let settings = self.settings(options, uses_nodes);
         // Nodes, and `skep init --from`, read the ConfigMap. Servers trust only their own record.
