@@ -1,14 +1,15 @@
 //! Demo servers on given nodes, and checks that they can be reached from pods and nodes.
 
+use std::fs;
 use std::net::{IpAddr, SocketAddr, TcpStream};
-use std::{fs, thread};
+use std::path::PathBuf;
 
-use anyhow::{Context, Result, anyhow, ensure};
-use nix::sched::{CloneFlags, setns};
+use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use skep_images::load::Outcome;
 use xtask::api::elements;
 use xtask::cluster::program::on_node;
+use xtask::kernel;
 use xtask::run::{command, text};
 
 use crate::{TestCluster, objects};
@@ -56,6 +57,14 @@ impl Server {
     /// # Errors
     /// When the pod has no process, or the connection fails.
     pub fn connect(&self, cluster: &TestCluster, target: SocketAddr) -> Result<TcpStream> {
+        Ok(kernel::in_netns(Some(&self.netns(cluster)?), || TcpStream::connect(target))??)
+    }
+
+    /// The network namespace of its pod.
+    ///
+    /// # Errors
+    /// When the pod has no process.
+    pub fn netns(&self, cluster: &TestCluster) -> Result<PathBuf> {
         let (variable, cgroup) =
             (format!("POD_NAME={}\0", self.name), format!("/skep/{}/", cluster.config.name));
         let has =
@@ -63,12 +72,7 @@ impl Server {
         let mut processes = fs::read_dir("/proc")?.flatten().map(|process| process.path());
         let found =
             processes.find(|at| has(at.join("environ"), &variable) && has(at.join("cgroup"), &cgroup));
-        let process = found.with_context(|| format!("pod {} has no process", self.name))?;
-        let inside = thread::spawn(move || {
-            setns(fs::File::open(process.join("ns/net"))?, CloneFlags::CLONE_NEWNET)?;
-            Ok(TcpStream::connect(target)?)
-        });
-        inside.join().map_err(|_| anyhow!("a thread panicked"))?
+        Ok(found.with_context(|| format!("pod {} has no process", self.name))?.join("ns/net"))
     }
 
     /// Runs the demo program in its pod; returns the output.

@@ -12,10 +12,13 @@ use skep_images::load::Outcome;
 use skep_routers::{AS, Neighbor, Router, Software};
 use skep_tests::connectivity::{Server, on, strings};
 use skep_tests::{TestCluster, another_build, objects};
+use xtask::bench::egress::{lab::Event, partner::Partner};
 use xtask::cluster::config::Node;
 use xtask::cluster::lan;
 use xtask::kernel;
 use xtask::run::{captured, command, text};
+
+use crate::egress::Scene;
 
 const OWN_AS: u32 = 4_200_000_001;
 const PEERS: &str = "/apis/network.skep.dev/v1/bgppeers";
@@ -33,6 +36,25 @@ mod slow {
     #[test]
     fn frr_spreads_clients_over_nodes_and_carries_pods() -> Result<()> {
         run(Software::Frr)
+    }
+
+    #[test]
+    fn the_router_follows_the_holder_of_an_egress_address() -> Result<()> {
+        let cluster = TestCluster::start_nodes(2)?;
+        xtask::routers::install(&cluster.layout)?;
+        let neighbor = |node: &Node| Neighbor { address: node.ip.into(), asn: OWN_AS, password: None };
+        let neighbors: Vec<Neighbor> = cluster.config.nodes.iter().map(neighbor).collect();
+        let router = Router::start(Software::Bird, &lan::namespace(&cluster.config), &neighbors)?;
+        let partner =
+            Partner::start(&client_behind(&cluster, &router)?, [CLIENT[0].parse()?, CLIENT[1].parse()?])?;
+        let [a, b, c, _] = cluster.node(1)?.ip.octets();
+        // The route of a lost holder stays for longer than the test waits.
+        let peer = json!({"address": format!("{a}.{b}.{c}.253"), "peerAS": AS, "localAS": OWN_AS, "gracefulRestartSeconds": 900});
+        cluster.create(PEERS, &object("BGPPeer", "router", &peer))?;
+        let pool = json!({"addresses": ["192.0.2.16/28", "2001:db8:a::10/124"], "announce": ["BGP"]});
+        cluster.apply(&object("AddressPool", "routed", &pool))?;
+        let addresses = ["192.0.2.17".parse()?, "2001:db8:a::11".parse()?];
+        Scene::after(&cluster, partner, addresses, &[Event::Agents, Event::Link]).map(drop)
     }
 }
 

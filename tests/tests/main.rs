@@ -11,6 +11,7 @@ mod csi;
 mod dns_port;
 mod dual_stack;
 mod ecosystem;
+mod egress;
 mod gateway;
 mod generated_pods;
 mod helm;

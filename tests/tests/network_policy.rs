@@ -5,6 +5,8 @@
 mod domains;
 #[path = "network_policy/large.rs"]
 mod large;
+#[path = "network_policy/nodes.rs"]
+mod nodes;
 #[path = "network_policy/reports.rs"]
 mod reports;
 

@@ -76,6 +76,19 @@ mod host {
         let results = kept.results(&cluster)?;
         let since_open = results[target].iter().skip_while(|result| result.is_err());
         ensure!(since_open.count() == 1, "the connection was interrupted: {results:?}");
+
+        names.set("secret.example.test", api.ip());
+        let resolves = |name: &str| {
+            let found = cluster.kubectl(&["exec", "client", "--", "/skep-demo", "resolve", name]);
+            found.is_ok_and(|found| found.contains(&api.ip().to_string()))
+        };
+        ensure!(resolves("secret.example.test"), "lookups are restricted unasked");
+        cluster.kubectl(&["annotate", "networkpolicy", "client", "skep.dev/restrict-lookups=true"])?;
+        cluster.wait("the restriction", || !resolves("secret.example.test"))?;
+        ensure!(resolves("api.example.test"), "a name of the policy is not resolved");
+        cluster.kubectl(&["exec", "client", "--", "/skep-demo", "resolve", "kubernetes.default"])?;
+        cluster.kubectl(&["annotate", "networkpolicy", "client", "skep.dev/restrict-lookups-"])?;
+        cluster.wait("the end of the restriction", || resolves("secret.example.test"))?;
         Ok(())
     }
 }

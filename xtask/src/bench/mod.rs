@@ -10,6 +10,7 @@ mod churn;
 mod container;
 mod dataplane;
 mod definitions;
+pub mod egress;
 mod everyday;
 pub mod failover;
 mod floors;
@@ -192,6 +193,11 @@ const BENCHES: &[Bench] = &[
         name: "definitions",
         about: "memory and start of a server with 400 generated CustomResourceDefinitions; with --against DIR, with those in its JSON files",
         run: definitions::run,
+    },
+    Bench {
+        name: "egress",
+        about: "sources and gaps that a server sees of an egress address while pods start, agents are killed and the holder loses its link; rates compared with plain SNAT",
+        run: egress::run,
     },
     Bench {
         name: "everyday",

@@ -16,7 +16,7 @@ pub struct Selection {
     /// the others; in `failover` with --against those about lost nodes, without it the others].
     #[arg(long, value_name = "PART", value_delimiter = ',')]
     pub(super) only: Vec<String>,
-    /// Number of rounds [default: 20 on the paths of `dataplane` and in `observe`, 50 in `failover` (3 for a lost node), 6 in `node` and `burner`, 3 in `everyday`].
+    /// Number of rounds [default: 20 on the paths of `dataplane` and in `observe`, 50 in `failover` (3 for a lost node), 10 in `egress`, 6 in `node` and `burner`, 3 in `everyday`].
     #[arg(long, value_name = "N")]
     pub(super) rounds: Option<usize>,
     /// Use the binaries of the last build.

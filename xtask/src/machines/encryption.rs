@@ -1,7 +1,8 @@
 //! Two dual-stack nodes, whose pod traffic is captured on the network: through the VXLAN tunnel, through WireGuard, and through the tunnel
-//! again.
+//! again. The packets of a pod for an egress address reach its holder through WireGuard, too.
 
 use std::path::Path;
+use std::process::Stdio;
 use std::thread;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -32,6 +33,7 @@ const SINK: Check = check("sink", "a receiver in the pod", 30);
 const PLAIN: Check = check("plain", "the VXLAN tunnel", 180);
 const ENCRYPTED: Check = check("encrypted", "pod-encryption, with DSR and XDP", 180);
 const REQUESTS: Check = check("requests", "pod and node reach a remote pod and its Service", 120);
+const EGRESS: Check = check("egress", "the pod has an egress address of the other machine", 180);
 const THROUGHPUT: Check = check("throughput", "measuring the throughput", 120);
 const STREAM: Check = check("stream_begin", "opening a connection between the pods", 30);
 const KILL: Check = check("kill_agent", "killing the agent", 180);
@@ -97,6 +99,7 @@ impl Nodes<'_> {
         run(self.first, &ROTATE, &["machine2"])?;
         let longest = last_line(&run(self.first, &STREAM_END, &[])?);
         self.check_capture(false)?;
+        self.check_egress()?;
 
         self.switch(&PLAIN, true)?;
         println!("Between pods, under emulation: {plain} by VXLAN, {encrypted} by WireGuard.");
@@ -113,6 +116,20 @@ impl Nodes<'_> {
             joined(other)
         })?;
         self.check_capture(is_plain)
+    }
+
+    /// The first machine's network card does not see what its pod sends to a server on the network.
+    fn check_egress(&mut self) -> Result<()> {
+        const MARKER: &str = "/peer?pod-to-partner";
+        let mut server = self.network.command(self.demo).arg("serve").stdout(Stdio::null()).spawn()?;
+        let capture = self.first.begin_capture().and_then(|()| {
+            run(self.first, &EGRESS, &[MARKER])?;
+            self.first.end_capture()
+        });
+        server.kill()?;
+        server.wait()?;
+        ensure!(!String::from_utf8_lossy(&capture?).contains(MARKER), "the capture shows {MARKER}");
+        Ok(())
     }
 
     /// Sends a marked request on each path. The second machine's network card sees all markers and the answer, or none of them.

@@ -8,6 +8,7 @@ use std::thread;
 use anyhow::{Context, Result, anyhow};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
+use nix::sys::statfs::{NSFS_MAGIC, statfs};
 
 /// A mount, read from a line of `/proc/self/mountinfo`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -76,7 +77,7 @@ pub fn unmount_below(path: &Path) {
 
 /// Whether a network namespace is mounted at a path.
 fn is_netns(at: &Path) -> bool {
-    mounts().iter().any(|mount| mount.at == at && mount.kind == "nsfs")
+    statfs(at).is_ok_and(|system| system.filesystem_type() == NSFS_MAGIC)
 }
 
 /// Creates a network namespace that exists as long as it is mounted at `at`. An existing one is kept.

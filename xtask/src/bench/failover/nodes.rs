@@ -25,7 +25,7 @@ use crate::run::command;
 pub const PORT: u16 = 443;
 /// Port of the pods.
 pub(super) const POD_PORT: u16 = 8080;
-pub(super) const PODS: &str = "/api/v1/namespaces/default/pods";
+pub(in crate::bench) const PODS: &str = "/api/v1/namespaces/default/pods";
 pub(super) const SERVICES: &str = "/api/v1/namespaces/default/services";
 
 /// The nodes of a cluster with one network. Each pod has the name of its node.
@@ -187,7 +187,7 @@ pub(super) fn saturate(config: &Config) -> Result<Vec<AtEnd>> {
 }
 
 /// Sends a signal to the cluster's process with this name, and waits until it is gone.
-pub(super) fn end_process(config: &Config, name: &str, signal: Signal) -> Result<()> {
+pub(in crate::bench) fn end_process(config: &Config, name: &str, signal: Signal) -> Result<()> {
     let process =
         Process::read(&config.pid_file(name))?.with_context(|| format!("{name} was never started"))?;
     process.signal(signal);
@@ -218,7 +218,11 @@ pub fn addresses(service: &Value) -> Vec<IpAddr> {
 }
 
 /// Reads an object until it is as expected.
-pub(super) fn await_object(api: &Api, path: &str, is_expected: impl Fn(&Value) -> bool) -> Result<Value> {
+pub(in crate::bench) fn await_object(
+    api: &Api,
+    path: &str,
+    is_expected: impl Fn(&Value) -> bool,
+) -> Result<Value> {
     let mut object = Ok(Value::Null);
     let in_time = until(START_TIMEOUT, || {
         object = api.get(path).and_then(|response| response.success());

@@ -837,6 +837,19 @@ step_requests() {
 # step_host_server ANSWER
 step_host_server() { systemd-run --setenv="POD_NAME=$1" "$(command -v skep-demo)" serve; }
 
+# step_egress PATH: the pod asks a server on the network for its own address, which the second machine holds.
+step_egress() {
+    kubectl create --filename - <<<'{"apiVersion": "network.skep.dev/v1", "kind": "AddressPool", "metadata": {"name": "egress"}, "spec": {
+        "addresses": ["192.0.2.50", "2001:db8::50"], "nodeSelector": {"matchLabels": {"kubernetes.io/hostname": "machine2"}}}}
+        {"apiVersion": "network.skep.dev/v1", "kind": "EgressPolicy", "metadata": {"name": "all"}, "spec": {
+        "namespaceSelector": {}, "addresses": ["192.0.2.50", "2001:db8::50"]}}'
+    peer() { nsenter "$(pod_network)" skep-demo get "$@"; }
+    await 120 "the egress address" same "the source" 192.0.2.50 peer 192.0.2.2:8080 /peer
+    await 120 "the one of IPv6" same "the source" 2001:db8::50 peer '[2001:db8::2]:8080' /peer
+    same "a long request" 192.0.2.50 peer 192.0.2.2:8080 "$1$(printf %06000d 0)"
+    same "a long request by IPv6" 2001:db8::50 peer '[2001:db8::2]:8080' "$1$(printf %06000d 0)"
+}
+
 # step_host_requests ADDRESS:PORT…: the pod sends a request to each, whose path names both ends.
 step_host_requests() {
     local target

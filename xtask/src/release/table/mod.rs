@@ -81,6 +81,7 @@ pub(super) const STEPS: &[Step] = &[
 
     of_build("bench-start", "start times", measure!(r#"start --against "$kubernetes""#)).with(&["kubernetes"]),
     of_build("bench-failover", "failover of addresses", measure!("failover --rounds 12")),
+    of_build("bench-egress", "egress addresses", measure!("egress")),
     of_build("bench-agent", "an agent among 10,000 Services", measure!("dataplane --only agent")),
     of_build("bench-policies", "the delay of network policies", measure!("dataplane --only policies")),
 

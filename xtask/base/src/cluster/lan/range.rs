@@ -104,6 +104,12 @@ impl Lan {
         self.host6(number)
     }
 
+    /// The IPv4 and the IPv6 address with a host number.
+    #[must_use]
+    pub fn host_pair(self, number: u8) -> [std::net::IpAddr; 2] {
+        [self.host(number).into(), self.host6(number).into()]
+    }
+
     /// Host number of a server in a network namespace, counted from 1. The first server has none: it has the machine's address.
     pub(super) const fn server_host(number: u8) -> u8 {
         Self::SERVERS + number
