@@ -4,7 +4,7 @@
 //! Only the first packet of a connection is checked, so open connections continue. For TCP and SCTP that needs no state. Datagrams
 //! of the node are tracked if the rules would drop their answers.
 //!
-//! Other nodes may connect to the addresses in the Node object, and so their pods can, with SNAT. The node of a pod checks these connections
+//! Other nodes may connect to the addresses in the Node object and its pod CIDRs, and so their pods can, with SNAT. The node of a pod checks these connections
 //! by the pod's own rules for egress. It does not know the further addresses of a node, so there a node's rules apply to everybody.
 
 use aya_ebpf::programs::TcContext;
@@ -35,6 +35,12 @@ pub(crate) fn are_on(config: &Config) -> bool {
     config.features & features::NODE_POLICIES != 0
 }
 
+/// Whether all nodes know an address: a Node object lists it, or it is in a pod CIDR, where nodes have addresses, too.
+#[inline(always)]
+fn is_of_cluster(config: &Config, addr: &Addr) -> bool {
+    balance::is_listed_node(addr) || pod_ranges::contain(config, addr)
+}
+
 /// The verdict for a packet on an uplink, before any translation.
 #[inline(never)]
 pub(crate) fn from_net(ctx: &TcContext, config: &Config, uplink: &Uplink) -> i32 {
@@ -63,11 +69,11 @@ fn received<F: Family>(ctx: &TcContext, config: &Config, l3: u32) -> i32 {
     check(ctx, config, packet, 0)
 }
 
-/// The verdict for a packet of a pod of this node, which is checked here if it is for an address that the Node object does not list.
+/// The verdict for a packet of a pod of this node, which is checked here if it is for an address that other nodes do not know.
 #[inline(never)]
 pub(crate) fn from_pod<F: Family>(ctx: &TcContext, config: &Config, packet: &mut Packet) -> i32 {
     let dst = &packet.tuple.dst;
-    let is_unlisted = balance::is_node_addr(dst) && !balance::is_listed_node(dst);
+    let is_unlisted = balance::is_node_addr(dst) && !is_of_cluster(config, dst);
     if !is_unlisted && F::is_unicast_host(dst) && dst.as_v4() != Some(gateway::GATEWAY) {
         return NEXT;
     }
@@ -119,8 +125,7 @@ fn place(config: &Config, packet: &mut Packet, is_from_pod: u32) -> u32 {
     if is_own && !packet.opens() {
         return UNCHECKED;
     }
-    let is_from_cluster = || balance::is_listed_node(&tuple.src) || pod_ranges::contain(config, &tuple.src);
-    if is_from_pod == 0 && (!is_own || balance::is_listed_node(&tuple.dst)) && is_from_cluster()
+    if is_from_pod == 0 && (!is_own || is_of_cluster(config, &tuple.dst)) && is_of_cluster(config, &tuple.src)
         || is_open(packet) != 0
     {
         return UNCHECKED;

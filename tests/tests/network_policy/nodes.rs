@@ -280,6 +280,31 @@ fn node_ports_are_only_at_the_primary_addresses(cluster: &TestCluster, outside: 
     Ok(())
 }
 
+/// Nodes probe each other between these addresses, and would exclude one that does not answer.
+fn only_nodes_reach_the_address_in_a_pod_cidr(
+    cluster: &TestCluster,
+    pod: &Server,
+    sample: &Probe,
+) -> Result<()> {
+    let of_node = |number| {
+        let node = cluster.api.get(&format!("/api/v1/nodes/node-{number}"))?.json()?;
+        let cidr =
+            node["spec"]["podCIDR"].as_str().and_then(|cidr| cidr.split_once('/')).context("no pod CIDR")?;
+        let netns = cluster.config.netns(cluster.node(number)?).context("no namespace")?;
+        anyhow::Ok((netns, SocketAddr::new(cidr.0.parse()?, OWN_PORTS[0])))
+    };
+    let ((server, target), (client, source)) = (of_node(1)?, of_node(2)?);
+    serve(&server, target)?;
+    let socket = in_netns(Some(&client), || UdpSocket::bind(source))??;
+    socket.set_read_timeout(Some(SILENCE))?;
+    cluster.wait("the other node's answer", || {
+        socket.send_to(b"/", target).and_then(|_| socket.recv(&mut [0])).is_ok()
+    })?;
+    let of_pod = Probe { netns: pod.netns(cluster)?, target, protocol: "udp", ..sample.clone() };
+    ensure!(of_pod.send().is_none(), "{of_pod:?} is answered");
+    Ok(())
+}
+
 /// Policies that deny everything leave the cluster working, and stay in force without agents.
 fn closed_nodes_keep_working(cluster: &TestCluster, probes: &[Probe]) -> Result<()> {
     let closed = [json!({"ingress": [{"action": "Deny"}], "nodeSelector": null})];
@@ -301,6 +326,7 @@ fn closed_nodes_keep_working(cluster: &TestCluster, probes: &[Probe]) -> Result<
             cluster.wait(&format!("the answer to {probe:?}"), || probe.send().is_some())?;
         }
     }
+    only_nodes_reach_the_address_in_a_pod_cidr(cluster, &pod, &probes[0])?;
     [1, 2].into_iter().try_for_each(|node| cluster.kill_on(node, "skep-agent"))?;
     ensure!(scan(probes).iter().all(Option::is_none), "ports are open without agents");
     [1, 2].into_iter().try_for_each(|node| cluster.start_agent_on(node))?;
