@@ -101,7 +101,8 @@ impl RuleSet {
     /// Identifies the rules.
     pub(crate) fn id(&self) -> Id {
         let mut digest = Digest::new("rules");
-        for tier in &self.tiers {
+        // Without NodePolicies, the numbers are those in the maps of version 0.4.
+        for tier in &self.tiers[usize::from(self.tiers[Tier::Node as usize].is_empty())..] {
             digest.length(tier.len());
             tier.iter().for_each(|rule| rule.add_to(&mut digest));
         }

@@ -26,6 +26,9 @@ async fn serve_dns() -> (SocketAddr, mpsc::UnboundedReceiver<Question>) {
             let service = hyper::service::service_fn(move |request: Request<Incoming>| {
                 let questions = questions.clone();
                 async move {
+                    if request.uri().path() == "/lookups" {
+                        return Ok(Response::default());
+                    }
                     let body = request.into_body().collect().await.unwrap().to_bytes();
                     let (respond, response) = oneshot::channel();
                     // Fails when the test has ended.
