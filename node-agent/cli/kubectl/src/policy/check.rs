@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use serde::Serialize;
 use serde_json::Value;
 use skep_object::Object;
-use skep_policy::{Cluster, Connection, NamedPort, Party, Pod, Verdicts, dns_pod};
+use skep_policy::{Cluster, Connection, NamedPort, Party, Pod, REPORT_ONLY, Verdicts, dns_pod};
 use skep_reports::SeenPod;
 use skep_views::{FromTree as _, Header};
 use std::collections::{BTreeMap, BTreeSet};
@@ -48,11 +48,29 @@ pub(super) fn policies(objects: Vec<Value>, namespace: &str) -> Result<Cluster> 
     Ok(found)
 }
 
-/// The objects after the new ones were applied.
-fn applied(present: &[Arc<Object>], new: Vec<Arc<Object>>) -> Vec<Arc<Object>> {
-    let by_name: BTreeMap<_, _> =
-        present.iter().cloned().chain(new).map(|object| (object.meta().key(), object)).collect();
-    by_name.into_values().collect()
+/// The cluster once the new policies are enforced, and with them those that only report by the label of the same namespace.
+fn enforced(present: &Cluster, new: &Cluster) -> Cluster {
+    let enforce = |policy: &Arc<Object>| {
+        let mut tree = policy.value();
+        tree["metadata"]["annotations"][REPORT_ONLY] = "false".into();
+        Object::from_value(tree, 1, &[]).map_or_else(|_| policy.clone(), Arc::new)
+    };
+    let applied = |present: &[Arc<Object>], new: &[Arc<Object>]| {
+        let all = present.iter().cloned().chain(new.iter().map(enforce));
+        BTreeMap::from_iter(all.map(|object| (object.meta().key(), object))).into_values().collect()
+    };
+    let mut after = Cluster {
+        policies: applied(&present.policies, &new.policies),
+        cluster_policies: applied(&present.cluster_policies, &new.cluster_policies),
+        ..present.clone()
+    };
+    for policy in &new.policies {
+        after
+            .namespaces
+            .get_mut(&policy.meta().namespace)
+            .and_then(|labels| Arc::make_mut(labels).remove(REPORT_ONLY));
+    }
+    after
 }
 
 /// Connections that would be refused.
@@ -181,12 +199,7 @@ impl Report {
     /// What the `new` policies would refuse, and the `present` ones do not.
     pub(super) fn of(records: &Records, present: &Cluster, new: Cluster) -> Self {
         let idle = without_pods(records, present, &new);
-        let policies = applied(&present.policies, new.policies);
-        let after = Cluster {
-            policies,
-            cluster_policies: applied(&present.cluster_policies, new.cluster_policies),
-            ..present.clone()
-        };
+        let after = enforced(present, &new);
         let (before, after) = (Verdicts::new(present), Verdicts::new(&after));
         let is_new = |problem: &&str| before.problems().all(|old| old != *problem);
         let mut unknown: BTreeSet<String> =

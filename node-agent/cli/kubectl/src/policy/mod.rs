@@ -41,7 +41,8 @@ pub(crate) enum Action {
     },
     /// List the seen connections that policies would refuse.
     ///
-    /// Evaluates the policies in the files together with those of the cluster, as after `kubectl apply`, and changes nothing. Exits with
+    /// Evaluates the policies in the files together with those of the cluster, as after `kubectl apply` and once they are enforced,
+    /// and changes nothing. Exits with
     /// code 3 if a connection would be refused, and 1 if a file, a policy or a connection cannot be evaluated. Requires permission to
     /// list nodes, namespaces, services and policies, to get nodes/traffic, and to patch the policies, for a dry run that finds misspelt
     /// fields.

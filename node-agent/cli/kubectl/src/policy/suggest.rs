@@ -180,6 +180,13 @@ impl<'a> Suggestion<'a> {
             let Link { client, server, port, protocol, .. } = link;
             self.notes.insert(format!("{client} to {server}, {port}/{protocol}: there were too many addresses to list, so a rule has to allow all but those of pods."));
         }
+        if !is_client && matches!(other, End::Machines { name: "nodes", .. }) {
+            self.notes.insert(format!(
+                "{} has nodes as clients. If they pass on external clients, the addresses change when a load balancer moves: allow all \
+                 nodes and those clients, or remove `from` in that rule.",
+                link.server
+            ));
+        }
         // A client repeats a query over TCP if the response is long.
         let dns = ["TCP", "UDP"].map(|protocol| (Port::Number(DNS_PORT), protocol));
         let port = link.service.map_or(Port::Number(link.port), |(_, target)| target);

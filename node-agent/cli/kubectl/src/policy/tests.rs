@@ -281,6 +281,32 @@ fn no_policy_of_a_file_is_passed_over() {
 }
 
 #[test]
+fn policies_that_only_report_are_checked_as_if_they_were_enforced() {
+    let refused = |annotations: &str, label: &str| {
+        let metadata = format!("{{name: a, annotations: {{{annotations}}}}}");
+        let closed = format!(
+            "{{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {metadata}, spec: {{podSelector: {{}}}}}}"
+        );
+        let labels = [(skep_policy::REPORT_ONLY.into(), label.into())].into();
+        let present = Cluster {
+            namespaces: [("shop".into(), std::sync::Arc::new(labels))].into(),
+            ..Cluster::default()
+        };
+        Report::of(&records(shop(|_| Vec::new())), &present, read(&closed)).refused.len()
+    };
+    let enforced = refused("", "false");
+    assert!(enforced > 0);
+    assert_eq!([refused("", "true"), refused("skep.dev/report-only: 'true'", "false")], [enforced; 2]);
+}
+
+#[test]
+fn clients_that_are_nodes_bring_a_note_about_load_balancers() {
+    let node = Peer { node: "n2".into(), ..at("192.0.2.2") };
+    let (_, notes) = suggested(&records(shop(|web| vec![seen(node, web, 8081)])), "shop").unwrap();
+    assert!(notes.iter().any(|note| note.starts_with("shop/web has nodes as clients")), "{notes:?}");
+}
+
+#[test]
 fn tunnels_of_istio_bring_a_note_about_probes() {
     for (port, is_noted) in [(15008, true), (8080, false)] {
         let notes = records(shop(|web| vec![seen(web, at("10.244.0.2"), port)])).notes();
