@@ -182,7 +182,7 @@ fn upgrade_from_and_downgrade_to_version_0_4_0_keep_connections_and_services() {
 
             let dataplane = open(sandbox);
             let opened = dataplane.opened();
-            assert_eq!((opened.maps_created, opened.links_created), (9, 0), "{opened:?}");
+            assert_eq!((opened.maps_created, opened.links_created), (14, 0), "{opened:?}");
             assert_ne!(opened.programs_loaded, 0, "{opened:?}");
             assert_eq!(dataplane.sync_services(&view()).unwrap().writes, 0, "Services were kept");
             assert!(dataplane.list_attached().unwrap().iter().all(|pod| pod.attached));

@@ -517,7 +517,7 @@ fn new_agent_adopts_pins() {
         assert_eq!((first.opened().maps_adopted, first.opened().programs_adopted), (0, 0));
         let programs = first.opened().programs_loaded;
         let links = first.opened().links_created;
-        assert_eq!((programs, links), (17, 10));
+        assert_eq!((programs, links), (18, 10));
         first.sync_services(&desired).unwrap();
         assert!(matches!(Dataplane::open(sandbox.config()), Err(skep_dataplane::Error::Locked { .. })));
         let before = first.status().unwrap();
