@@ -32,7 +32,9 @@ const BALANCER: u16 = 80;
 /// Host numbers of the scanners, and of a further address of the first node.
 const SCANNERS: [u8; 2] = [100, 101];
 const FURTHER: u8 = 102;
+/// How long an answer or a report is awaited. A scan that is repeated waits longer, up to the second time.
 const SILENCE: Duration = Duration::from_millis(500);
+const LONGEST_SILENCE: Duration = Duration::from_secs(16);
 
 /// A connection of the scan.
 #[derive(Clone, Debug)]
@@ -48,13 +50,13 @@ struct Probe {
 
 impl Probe {
     /// The client's port, if the server has answered.
-    fn send(&self) -> Option<u16> {
+    fn send(&self, patience: Duration) -> Option<u16> {
         let send = || {
             if self.protocol == "tcp" {
-                return TcpStream::connect_timeout(&self.target, SILENCE)?.local_addr();
+                return TcpStream::connect_timeout(&self.target, patience)?.local_addr();
             }
             let socket = UdpSocket::bind(if self.target.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
-            socket.set_read_timeout(Some(SILENCE))?;
+            socket.set_read_timeout(Some(patience))?;
             socket.send_to(b"/", self.target)?;
             socket.recv(&mut [0; 100]).and_then(|_| socket.local_addr())
         };
@@ -209,9 +211,9 @@ fn probes(cluster: &TestCluster) -> Result<Vec<Probe>> {
     Ok(probes)
 }
 
-fn scan(probes: &[Probe]) -> Vec<Option<u16>> {
+fn scan(probes: &[Probe], patience: Duration) -> Vec<Option<u16>> {
     thread::scope(|scope| {
-        let threads = Vec::from_iter(probes.iter().map(|probe| scope.spawn(|| probe.send())));
+        let threads = Vec::from_iter(probes.iter().map(|probe| scope.spawn(move || probe.send(patience))));
         threads.into_iter().map(|thread| thread.join().ok().flatten()).collect()
     })
 }
@@ -221,11 +223,12 @@ fn await_scan(
     cluster: &TestCluster,
     probes: &[Probe],
     policies: &[Value],
-    accepted: impl Fn() -> Vec<Option<bool>>,
+    accepted: impl Fn(Duration) -> Vec<Option<bool>>,
 ) -> Result<()> {
-    let mut wrong = Vec::new();
+    let (mut wrong, mut patience) = (Vec::new(), SILENCE);
     let agreement = cluster.wait("the scan to agree with the model", || {
-        let results = probes.iter().zip(accepted());
+        let results = probes.iter().zip(accepted(patience));
+        patience = LONGEST_SILENCE.min(2 * patience);
         wrong = results.filter(|(probe, found)| *found != Some(probe.is_accepted(policies))).collect();
         wrong.is_empty()
     });
@@ -233,27 +236,34 @@ fn await_scan(
 }
 
 fn await_drops(cluster: &TestCluster, probes: &[Probe], policies: &[Value]) -> Result<()> {
-    await_scan(cluster, probes, policies, || scan(probes).iter().map(|port| Some(port.is_some())).collect())
+    await_scan(cluster, probes, policies, |patience| {
+        scan(probes, patience).iter().map(|port| Some(port.is_some())).collect()
+    })
+}
+
+/// The connections that a file of flows reports after some lines: the client's port, the server's address and port, and the protocol.
+fn reported(file: &Path, earlier: usize) -> BTreeSet<String> {
+    let lines = fs::read_to_string(file).unwrap_or_default();
+    let events = lines.lines().skip(earlier).filter_map(|line| serde_json::from_str::<Value>(line).ok());
+    let key = |event: Value| {
+        json!([event["clientPort"], event["server"]["address"], event["serverPort"], event["protocol"]])
+    };
+    events
+        .filter(|event| !elements(&event["policies"]).is_empty())
+        .map(|event| key(event).to_string())
+        .collect()
 }
 
 /// The same for policies that only report into a file. No connection may fail.
 fn await_reports(cluster: &TestCluster, probes: &[Probe], policies: &[Value], file: &Path) -> Result<()> {
-    await_scan(cluster, probes, policies, || {
+    await_scan(cluster, probes, policies, |patience| {
         let earlier = fs::read_to_string(file).unwrap_or_default().lines().count();
-        let ports = scan(probes);
-        thread::sleep(SILENCE);
-        let lines = fs::read_to_string(file).unwrap_or_default();
-        let events = lines.lines().skip(earlier).filter_map(|line| serde_json::from_str::<Value>(line).ok());
-        let named = events.filter(|event| !elements(&event["policies"]).is_empty());
-        let key = |event: Value| {
-            json!([event["clientPort"], event["server"]["address"], event["serverPort"], event["protocol"]])
-        };
-        let reported = BTreeSet::from_iter(named.map(|event| key(event).to_string()));
+        let ports = scan(probes, patience);
+        thread::sleep(patience);
+        let reported = reported(file, earlier);
         let is_silent = |probe: &Probe, port: u16| {
-            !reported.contains(
-                &json!([port, probe.target.ip(), probe.target.port(), probe.protocol.to_uppercase()])
-                    .to_string(),
-            )
+            let key = json!([port, probe.target.ip(), probe.target.port(), probe.protocol.to_uppercase()]);
+            !reported.contains(&key.to_string())
         };
         probes.iter().zip(ports).map(|(probe, port)| Some(is_silent(probe, port?))).collect()
     })
@@ -273,7 +283,8 @@ fn node_ports_are_only_at_the_primary_addresses(cluster: &TestCluster, outside: 
     for address in cluster.config.lan.context("no network")?.host_pair(FURTHER) {
         let length = if address.is_ipv4() { "24" } else { "64 nodad preferred_lft 0" };
         on(cluster, 1, "ip", &format!("addr add {address}/{length} dev eth0"))?;
-        let send = |port| Probe { target: (address, port).into(), protocol: "tcp", ..outside.clone() }.send();
+        let send =
+            |port| Probe { target: (address, port).into(), protocol: "tcp", ..outside.clone() }.send(SILENCE);
         cluster.wait("the host port", || send(HOST_PORT).is_some())?;
         ensure!(send(NODE_PORT).is_none(), "{address} has the node port");
     }
@@ -301,7 +312,7 @@ fn only_nodes_reach_the_address_in_a_pod_cidr(
         socket.send_to(b"/", target).and_then(|_| socket.recv(&mut [0])).is_ok()
     })?;
     let of_pod = Probe { netns: pod.netns(cluster)?, target, protocol: "udp", ..sample.clone() };
-    ensure!(of_pod.send().is_none(), "{of_pod:?} is answered");
+    ensure!(of_pod.send(SILENCE).is_none(), "{of_pod:?} is answered");
     Ok(())
 }
 
@@ -323,14 +334,14 @@ fn closed_nodes_keep_working(cluster: &TestCluster, probes: &[Probe]) -> Result<
         serve(outside, target)?;
         for protocol in ["tcp", "udp"] {
             let probe = Probe { netns: netns.clone(), target, protocol, ..probes[0].clone() };
-            cluster.wait(&format!("the answer to {probe:?}"), || probe.send().is_some())?;
+            cluster.wait(&format!("the answer to {probe:?}"), || probe.send(SILENCE).is_some())?;
         }
     }
     only_nodes_reach_the_address_in_a_pod_cidr(cluster, &pod, &probes[0])?;
     [1, 2].into_iter().try_for_each(|node| cluster.kill_on(node, "skep-agent"))?;
-    ensure!(scan(probes).iter().all(Option::is_none), "ports are open without agents");
+    ensure!(scan(probes, SILENCE).iter().all(Option::is_none), "ports are open without agents");
     [1, 2].into_iter().try_for_each(|node| cluster.start_agent_on(node))?;
-    ensure!(scan(probes).iter().all(Option::is_none), "ports are open while agents start");
+    ensure!(scan(probes, SILENCE).iter().all(Option::is_none), "ports are open while agents start");
     cluster.kubectl(&["delete", "nodepolicy", "p0"])?;
     await_drops(cluster, probes, &[])
 }

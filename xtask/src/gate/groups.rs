@@ -190,7 +190,7 @@ pub(super) fn tests(gate: &Gate, sets: &[Tests]) -> Result<()> {
             };
             let build = Vec::from_iter(build.iter().map(String::as_str));
             let filters = Vec::from_iter(sets.iter().map(|set| format!("({})", set.filter())));
-            gate.nextest_of(&build, &filters.join(" or "), &slots(3), &[])
+            gate.nextest_of(&build, &filters.join(" or "), &slots(2), &[])
         }
     };
     let has = |set| sets.contains(&set);
