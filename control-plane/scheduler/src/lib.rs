@@ -48,6 +48,7 @@ use skep_views::collections::{
 use skep_views::{View, Workload};
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::Instant;
 use volumes::{AssumedVolume, SelectedNodes, Volumes};
@@ -60,6 +61,9 @@ pub const VIEWS: &[(Collection, DecodeAhead)] = &[(PODS, decode_ahead)];
 
 /// Number of pods whose binding or failure is being written at once. Decisions are faster than writes, and wait for them.
 const WRITES: usize = 256;
+/// How long the scheduler decides before other tasks of its thread run. It is one task beside a hundred of the controllers, so with one
+/// decision in each turn, pods would wait until the controllers are idle, as after the loss of many nodes.
+const SLICE: Duration = Duration::from_millis(20);
 /// Number of recorders for each profile; each writes one event at a time.
 const RECORDERS: usize = 8;
 
@@ -304,10 +308,14 @@ pub async fn run(
     *metrics::RUNNING.lock() = Arc::downgrade(&scheduler);
     let notify = scheduler.state.lock().queue.notify();
     let writes = Arc::new(Semaphore::new(WRITES));
+    let mut yielded = Instant::now();
     while let Ok(write) = writes.clone().acquire_owned().await {
         match scheduler.schedule_next(write) {
-            // Lets other tasks of this thread run while the queue is long.
-            Next::Decided => tokio::task::yield_now().await,
+            Next::Decided if yielded.elapsed() < SLICE => {}
+            Next::Decided => {
+                tokio::task::yield_now().await;
+                yielded = Instant::now();
+            }
             Next::At(at) => {
                 tokio::select! {
                     () = notify.notified() => {}

@@ -3,6 +3,7 @@
 use super::{
     Arc, AssumedVolume, Instant, Node, Plugin, Pod, Spread, State, default_constraints, json, oneshot,
 };
+use skep_api::expressions::devices::{Compilation, DeviceCompiler};
 use skep_object::{LabelSelector, Object};
 use std::time::Duration;
 
@@ -174,4 +175,33 @@ async fn a_node_wakes_the_pods_that_it_may_help() {
         state.put_node(node(unschedulable));
         assert_eq!(is_woken(&state), expected);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn many_pods_are_bound_in_few_turns_of_a_busy_runtime() {
+    #[derive(Debug)]
+    struct NoSelectors;
+    impl DeviceCompiler for NoSelectors {
+        fn compile(&self, text: &str) -> Compilation {
+            Err(text.to_owned())
+        }
+    }
+    const PODS: usize = 100;
+    let api = skep_memory_api::Api::start();
+    api.put("nodes", json!({"metadata": {"name": "a"}, "status": {"allocatable": {"pods": "110"}}}));
+    for number in 0..PODS {
+        let spec = json!({"schedulerName": "default-scheduler", "containers": [{"name": "c"}]});
+        api.put("pods", json!({"metadata": {"name": number.to_string(), "namespace": "d"}, "spec": spec}));
+    }
+    let (elect, elected) = oneshot::channel();
+    let elected = async { elected.await.unwrap() };
+    tokio::spawn(super::run(api.clone(), Arc::default(), Arc::new(NoSelectors), elected));
+    // The clock advances when the informers have all objects.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    elect.send(()).unwrap();
+    for _ in 0..PODS / 5 {
+        tokio::task::yield_now().await;
+    }
+    // This API counts a binding as a read.
+    assert_eq!(api.requests().reads, PODS);
 }
