@@ -40,6 +40,8 @@ pub struct Config {
     pub settings: BTreeMap<String, String>,
 }
 
+/// The default role that metrics-server and Prometheus Adapter also install, with rules of their own.
+pub(crate) const METRICS_READER: &str = "system:aggregated-metrics-reader";
 /// Number of objects that are reconciled concurrently.
 const CONCURRENCY: usize = 64;
 
@@ -57,6 +59,9 @@ pub async fn run(client: &Arc<dyn Client>, config: &Config) -> Result<(), Status
     stream::iter(roles.into_iter().map(Ok::<_, Status>))
         .try_for_each_concurrent(CONCURRENCY, |default| async move {
             let collection = Collection::of(defaults::GROUP, "v1", default.resource);
+            if name_of(&default.object) == METRICS_READER {
+                return ensure_replaceable(client, &collection, &default.object).await;
+            }
             update_or_recreate(client, &collection, &default.object, reconcile::rbac).await
         })
         .await?;
@@ -82,6 +87,16 @@ async fn restore_public_binding(client: &Arc<dyn Client>, all: &[defaults::Defau
     });
     let Some(public) = public else { return Ok(()) };
     ensure(client, &bindings, reconcile::like(public.object.clone(), &discovery.value()), |_| None).await
+}
+
+/// Creates a missing role whose rules an add-on may replace: they are never restored, and a server-side apply meets no conflict.
+async fn ensure_replaceable(
+    client: &Arc<dyn Client>,
+    roles: &Collection,
+    role: &Value,
+) -> Result<(), Status> {
+    ensure(client, roles, role.clone(), |_| None).await?;
+    ensure(client, roles, role.clone(), reconcile::release_rules).await
 }
 
 /// Whether the initial objects exist, as far as this server knows: the last one does.

@@ -73,6 +73,14 @@ pub(super) fn rbac(mut have: Value, desired: &Value) -> Option<Value> {
     changed.then_some(have)
 }
 
+/// Removes the rules of a role from the fields that the API server manages.
+pub(super) fn release_rules(mut have: Value) -> Option<Value> {
+    let entries = have.pointer_mut("/metadata/managedFields")?.as_array_mut()?;
+    let own = entries.iter_mut().find(|entry| entry["manager"] == "kube-apiserver")?;
+    own.get_mut("fieldsV1")?.as_object_mut()?.remove("f:rules")?;
+    Some(have)
+}
+
 fn put(tree: &mut Value, pointer: &str, value: Value) {
     let mut at = tree;
     for key in pointer.split('/').skip(1) {

@@ -1,8 +1,8 @@
-use super::{Config, objects, reconcile};
+use super::{Config, METRICS_READER, objects, reconcile};
 use crate::tests::secure::{ROOT, secure};
 use serde_json::{Value, json};
 use skep_auth::authz::defaults;
-use skep_client::Client;
+use skep_client::{Client, ClientExt, Collection, DeleteOptions, Patch, WriteOptions};
 use skep_registry::request::UserInfo;
 use std::sync::Arc;
 
@@ -160,4 +160,34 @@ async fn a_server_of_the_other_ip_family_starts_and_keeps_the_cluster_ip() {
     assert_eq!(service["spec"]["clusterIP"], "10.96.0.1");
     let slice = get("/apis/discovery.k8s.io/v1/namespaces/default/endpointslices/kubernetes").await;
     assert_eq!(slice["endpoints"][0]["addresses"], json!(["fd00::1"]));
+}
+
+#[tokio::test]
+async fn an_add_on_applies_its_own_rules_for_metrics_without_a_conflict() {
+    let server = secure().await;
+    let client: Arc<dyn Client> = server.server.local_client(UserInfo::new("root", &["system:masters"]));
+    let roles = Collection::of(defaults::GROUP, "v1", "clusterroles");
+    let target = roles.object(METRICS_READER);
+    let rules = async || client.find(&target).await.unwrap().unwrap().value()["rules"].take();
+    let by = |manager: &str| WriteOptions { field_manager: Some(manager.into()), ..WriteOptions::default() };
+    let is_it = |default: &defaults::Default| default.object["metadata"]["name"] == METRICS_READER;
+    let default = defaults::all().unwrap().into_iter().find(is_it).unwrap().object;
+    let of_add_on = json!({
+        "apiVersion": "rbac.authorization.k8s.io/v1", "kind": "ClusterRole",
+        "metadata": {"name": METRICS_READER, "labels": {"rbac.authorization.k8s.io/aggregate-to-view": "true"}},
+        "rules": [{"apiGroups": ["metrics.k8s.io"], "resources": ["pods"], "verbs": ["get", "list", "watch"]}],
+    });
+    for is_upgraded in [false, true] {
+        client.delete(&target, &DeleteOptions::default()).await.unwrap();
+        if is_upgraded {
+            client.create(&roles, default.clone(), &by("kube-apiserver")).await.unwrap();
+        }
+        server.bootstrap(6443).await;
+        assert_eq!(rules().await, default["rules"]);
+        for _ in 0..2 {
+            client.patch(&target, &Patch::Apply(of_add_on.clone()), &by("add-on")).await.unwrap();
+            server.bootstrap(6443).await;
+            assert_eq!(rules().await, of_add_on["rules"]);
+        }
+    }
 }

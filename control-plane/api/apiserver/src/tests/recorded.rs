@@ -103,9 +103,6 @@ fn rights(object: &Value) -> BTreeSet<String> {
     out
 }
 
-/// The role comes with metrics-server, which is an add-on upstream.
-const METRICS_READER: &str = "system:aggregated-metrics-reader";
-
 /// The default roles that Kubernetes 1.37 adds to the recorded ones, each with a binding of its name.
 const NEWER_ROLES: [&str; 4] = [
     "system:cluster-trust-bundle-discovery",
@@ -151,7 +148,10 @@ fn default_roles_and_bindings_match_a_kube_apiserver() {
         .iter()
         .map(|default| (key(default.resource, &default.object), &default.object))
         .filter(|((_, _, name), _)| {
-            !["skep:", "kubeadm:", METRICS_READER].iter().chain(&NEWER_ROLES).any(|own| name.starts_with(own))
+            !["skep:", "kubeadm:", crate::bootstrap::METRICS_READER]
+                .iter()
+                .chain(&NEWER_ROLES)
+                .any(|own| name.starts_with(own))
         })
         .collect();
     let names =

@@ -108,7 +108,7 @@ impl SecureServer {
 
     /// Runs the bootstrap of a server that listens on this port.
     pub(crate) async fn bootstrap(&self, port: u16) {
-        let client: Arc<dyn Client> = self.server.local_client(UserInfo::new("root", &["system:masters"]));
+        let client: Arc<dyn Client> = self.server.local_client(crate::background::administrator());
         let config = bootstrap::Config {
             advertise: "127.0.0.1".parse().unwrap(),
             port,
