@@ -1,5 +1,6 @@
 //! Audit events (`audit.k8s.io/v1` `Event`) and their text. Pure: no clock or I/O.
 
+use super::encoded::{Encoded, List};
 use super::policy::{Level, Stage};
 use bytes::Bytes;
 use jiff::Timestamp;
@@ -99,7 +100,7 @@ impl ResponseStatus {
 }
 
 /// What is known about a request at one stage.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(crate) struct Event {
     pub(super) level: Level,
     pub(super) id: String,
@@ -118,6 +119,8 @@ pub(crate) struct Event {
     pub(super) request: Option<Bytes>,
     /// The response body as JSON on one line.
     pub(super) response: Option<Bytes>,
+    /// The same for a list.
+    pub(super) list: Option<List>,
     pub(super) received: Timestamp,
     /// When the stage was reached.
     pub(super) reached: Timestamp,
@@ -196,7 +199,7 @@ fn micro_time(at: Timestamp) -> String {
 
 impl Event {
     /// Appends the event as JSON on one line. An item of a list has neither `kind` nor `apiVersion`.
-    pub(super) fn write_json(&self, is_item: bool, out: &mut Vec<u8>) {
+    pub(super) fn write_json(&self, is_item: bool, encoded: &mut Encoded) {
         let own_type = |text| if is_item { None } else { Some(text) };
         let constraint = self.impersonation_constraint.as_str();
         let metadata = AuthenticationMetadata { impersonation_constraint: constraint };
@@ -221,6 +224,7 @@ impl Event {
             stage_timestamp: micro_time(self.reached),
             annotations: &self.annotations,
         };
+        let out = &mut encoded.text;
         // Writing texts into memory does not fail.
         let _ = serde_json::to_writer(&mut *out, &head);
         out.pop();
@@ -230,7 +234,12 @@ impl Event {
                 out.extend_from_slice(body);
             }
         }
+        if let Some(list) = &self.list {
+            out.extend_from_slice(b",\"responseObject\":");
+            encoded.push_list(list);
+        }
         // The brace that begins the tail becomes a comma.
+        let out = &mut encoded.text;
         let join = out.len();
         let _ = serde_json::to_writer(&mut *out, &tail);
         if let Some(brace) = out.get_mut(join) {
@@ -270,26 +279,28 @@ impl Event {
 
     /// The event without bodies, for a place that cannot take them.
     pub(super) fn without_bodies(&self) -> Event {
-        let mut event = Event { request: None, response: None, ..self.clone() };
+        let mut event = Event { request: None, response: None, list: None, ..self.clone() };
         event.annotations.insert(TRUNCATED.into(), "true".into());
         event
     }
 }
 
-/// Removes `metadata.managedFields` from an object, the items of a list and the objects in a table.
+/// Removes `metadata.managedFields` from an object.
+pub(super) fn remove_own_managed_fields(object: &mut Value) {
+    if let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) {
+        metadata.remove("managedFields");
+    }
+}
+
+/// Removes them from an object, the items of a list and the objects in a table.
 pub(super) fn remove_managed_fields(body: &mut Value) {
-    let remove = |object: &mut Value| {
-        if let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) {
-            metadata.remove("managedFields");
-        }
-    };
-    remove(body);
+    remove_own_managed_fields(body);
     for item in body.get_mut("items").and_then(Value::as_array_mut).into_iter().flatten() {
-        remove(item);
+        remove_own_managed_fields(item);
     }
     for row in body.get_mut("rows").and_then(Value::as_array_mut).into_iter().flatten() {
         if let Some(object) = row.get_mut("object") {
-            remove(object);
+            remove_own_managed_fields(object);
         }
     }
 }

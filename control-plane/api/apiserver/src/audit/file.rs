@@ -1,6 +1,7 @@
 //! The log file and its rotation. Only whole lines are left in it, also when the disk is full.
 
 use super::config::Rotation;
+use super::encoded::Encoded;
 use super::names;
 use flate2::Compression;
 use flate2::write::GzEncoder;
@@ -25,6 +26,19 @@ pub(super) struct LogFile {
     size: u64,
     /// Whether the last rotation failed, which is reported once.
     stuck: bool,
+}
+
+/// A file, and the number of bytes that it has taken.
+struct Counted<'a>(&'a File, u64);
+
+impl Write for Counted<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.write(bytes).inspect(|written| self.1 += *written as u64)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
 }
 
 fn open(path: &Path) -> io::Result<File> {
@@ -55,11 +69,11 @@ impl LogFile {
         if self.size > 0 {
             self.file.read_exact_at(&mut last, self.size - 1)?;
         }
-        if last == [b'\n'] { Ok(()) } else { self.append(b"\n") }
+        if last == [b'\n'] { Ok(()) } else { self.append(&vec![b'\n'].into()) }
     }
 
     /// Appends a line, to a new file if this one would become too large. After an error nothing of the line is left.
-    pub(super) fn write(&mut self, line: &[u8]) -> io::Result<()> {
+    pub(super) fn write(&mut self, line: &Encoded) -> io::Result<()> {
         let limit = self.limits.max_bytes;
         if limit > 0 && self.size > 0 && self.size + line.len() as u64 > limit {
             match self.rotate() {
@@ -79,27 +93,15 @@ impl LogFile {
         self.append(line)
     }
 
-    fn append(&mut self, line: &[u8]) -> io::Result<()> {
-        let mut rest = line;
-        while !rest.is_empty() {
-            let why: io::Error = match self.file.write(rest) {
-                Ok(0) => ErrorKind::WriteZero.into(),
-                Ok(written) => {
-                    rest = &rest[written..];
-                    continue;
-                }
-                Err(why) if why.kind() == ErrorKind::Interrupted => continue,
-                Err(why) => why,
-            };
-            let written = (line.len() - rest.len()) as u64;
-            if written > 0 {
-                let end = self.file.metadata()?.len();
-                self.file.set_len(end.saturating_sub(written))?;
-            }
-            return Err(why);
+    fn append(&mut self, line: &Encoded) -> io::Result<()> {
+        let mut file = Counted(&self.file, 0);
+        let (outcome, written) = (line.write_to(&mut file), file.1);
+        if outcome.is_ok() {
+            self.size += written;
+        } else if written > 0 {
+            self.file.set_len(self.file.metadata()?.len().saturating_sub(written))?;
         }
-        self.size += line.len() as u64;
-        Ok(())
+        outcome
     }
 
     /// Renames the file and creates a new one.
@@ -203,6 +205,10 @@ mod tests {
     use super::*;
     use std::os::unix::fs::PermissionsExt;
 
+    fn line(text: &str) -> Encoded {
+        text.as_bytes().to_vec().into()
+    }
+
     fn files(dir: &Path) -> Vec<PathBuf> {
         let mut files: Vec<PathBuf> =
             std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect();
@@ -217,11 +223,11 @@ mod tests {
         let limits = Rotation { max_bytes: 64, ..Rotation::default() };
         let mut log = LogFile::open(&path, limits).unwrap();
         let lines: Vec<String> = (0..40).map(|n| format!("{{\"event\": {n:010}}}\n")).collect();
-        for (at, line) in lines.iter().enumerate() {
+        for (at, text) in lines.iter().enumerate() {
             if at == 20 {
                 log = LogFile::open(&path, limits).unwrap();
             }
-            log.write(line.as_bytes()).unwrap();
+            log.write(&line(text)).unwrap();
         }
         let files = files(&dir.path().join("logs"));
         assert_eq!(files.len(), 20, "{files:?}");
@@ -241,8 +247,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("audit.log");
         let mut log = LogFile::open(&path, Rotation { max_bytes: 10, ..Rotation::default() }).unwrap();
-        log.write(b"short\n").unwrap();
-        log.write(b"longer than the limit\n").unwrap();
+        log.write(&line("short\n")).unwrap();
+        log.write(&line("longer than the limit\n")).unwrap();
         assert_eq!(std::fs::read(&path).unwrap(), b"longer than the limit\n");
         assert_eq!(files(dir.path()).len(), 2);
     }
@@ -252,7 +258,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("audit.log");
         std::fs::write(&path, "{\"whole\": 1}\n{\"ha").unwrap();
-        LogFile::open(&path, Rotation::default()).unwrap().write(b"{\"next\": 2}\n").unwrap();
+        LogFile::open(&path, Rotation::default()).unwrap().write(&line("{\"next\": 2}\n")).unwrap();
         LogFile::open(&path, Rotation::default()).unwrap();
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "{\"whole\": 1}\n{\"ha\n{\"next\": 2}\n");
     }

@@ -1,6 +1,7 @@
 //! The log file as a destination of events.
 
 use super::config::{Batch, Format, LogConfig, Mode};
+use super::encoded::Encoded;
 use super::event::Event;
 use super::file::LogFile;
 use super::queue::Queue;
@@ -27,11 +28,11 @@ enum Output {
 }
 
 impl Output {
-    fn write(&mut self, line: &[u8]) -> io::Result<()> {
+    fn write(&mut self, line: &Encoded) -> io::Result<()> {
         match self {
             Output::Stdout => {
                 let mut stdout = io::stdout().lock();
-                stdout.write_all(line)?;
+                line.write_to(&mut stdout)?;
                 stdout.flush()
             }
             Output::File(file) => file.write(line),
@@ -51,7 +52,7 @@ pub(super) struct Log {
 }
 
 /// Writes a line. Returns whether that succeeded.
-fn write(output: &Mutex<Output>, line: &[u8], shared: &Shared) -> bool {
+fn write(output: &Mutex<Output>, line: &Encoded, shared: &Shared) -> bool {
     let written = output.lock().write(line);
     match &written {
         Ok(()) => shared.counters.log.succeeded(),
@@ -106,16 +107,16 @@ impl Log {
 
     /// Writes an event, or adds it to the buffer. Returns whether it was taken.
     pub(super) fn write(&self, event: &Event) -> bool {
-        let mut line = LINE.take();
+        let mut line = Encoded::from(LINE.take());
         line.clear();
-        let format = |event: &Event, out: &mut Vec<u8>| match self.format {
+        let format = |event: &Event, out: &mut Encoded| match self.format {
             Format::Json => event.write_json(false, out),
-            Format::Legacy => event.write_legacy(out),
+            Format::Legacy => event.write_legacy(&mut out.text),
         };
         if !encode(event, self.max_event, &self.shared.counters.truncate, format, &mut line) {
             return false;
         }
-        line.push(b'\n');
+        line.text.push(b'\n');
         match &self.queue {
             Some(queue) => {
                 queue.push(line);
@@ -123,8 +124,8 @@ impl Log {
             }
             None => {
                 let taken = write(&self.output, &line, &self.shared);
-                if line.capacity() <= MAX_REUSED {
-                    LINE.set(line);
+                if line.text.capacity() <= MAX_REUSED {
+                    LINE.set(line.text);
                 }
                 taken
             }

@@ -5,6 +5,7 @@
 
 mod config;
 mod counters;
+mod encoded;
 mod event;
 mod file;
 mod incoming;
@@ -23,6 +24,7 @@ pub(crate) use incoming::{AUDIT_ID, Incoming};
 pub(crate) use recorder::{Recorder, RequestAudit};
 
 use counters::{Counters, Plugin};
+use encoded::Encoded;
 use event::Event;
 use parking_lot::{Mutex, RwLock};
 use policy::{Level, Policy};
@@ -126,14 +128,14 @@ impl Audit {
 
     /// Writes an event to the log and the buffers. Returns whether the log took it, and the event encoded for a webhook that the
     /// request must wait for.
-    fn write(&self, event: &Event) -> (bool, Option<Vec<u8>>) {
+    fn write(&self, event: &Event) -> (bool, Option<Encoded>) {
         self.shared.counters.events.fetch_add(1, Ordering::Relaxed);
         let logged = self.log.as_ref().is_none_or(|log| log.write(event) || !log.strict);
         (logged, self.webhook.as_ref().and_then(|webhook| webhook.take(event)))
     }
 
     /// Sends what [`Audit::write`] returned. Returns whether the request may go on.
-    async fn send(&self, item: Vec<u8>) -> bool {
+    async fn send(&self, item: Encoded) -> bool {
         match &self.webhook {
             Some(webhook) => webhook.send(item).await || !webhook.strict,
             None => true,
@@ -141,7 +143,7 @@ impl Audit {
     }
 
     /// As [`Audit::send`], in the background.
-    fn send_detached(self: &Arc<Self>, item: Vec<u8>) {
+    fn send_detached(self: &Arc<Self>, item: Encoded) {
         let audit = self.clone();
         let mut detached = self.detached.lock();
         while detached.try_join_next().is_some() {}
@@ -180,8 +182,8 @@ fn encode(
     event: &Event,
     limit: Option<usize>,
     truncate: &Plugin,
-    format: impl Fn(&Event, &mut Vec<u8>),
-    out: &mut Vec<u8>,
+    format: impl Fn(&Event, &mut Encoded),
+    out: &mut Encoded,
 ) -> bool {
     format(event, out);
     let Some(limit) = limit else { return true };

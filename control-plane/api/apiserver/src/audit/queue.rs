@@ -2,6 +2,7 @@
 
 use super::Shared;
 use super::config::Batch;
+use super::encoded::Encoded;
 use skep_registry::throttle::Throttle;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +12,7 @@ use tokio::time::Instant;
 
 /// Encoded events that wait to be written.
 pub(super) struct Queue {
-    events: mpsc::Sender<Vec<u8>>,
+    events: mpsc::Sender<Encoded>,
     shared: Arc<Shared>,
     worker: parking_lot::Mutex<Option<JoinHandle<()>>>,
 }
@@ -21,7 +22,7 @@ impl Queue {
     /// delivered.
     pub(super) fn start<D, F>(limits: Batch, concurrency: usize, shared: Arc<Shared>, deliver: D) -> Self
     where
-        D: Fn(Vec<Vec<u8>>) -> F + Send + Sync + 'static,
+        D: Fn(Vec<Encoded>) -> F + Send + Sync + 'static,
         F: Future<Output = ()> + Send + 'static,
     {
         let (events, receiver) = mpsc::channel(limits.buffer.max(1));
@@ -30,7 +31,7 @@ impl Queue {
     }
 
     /// Adds an event. It is lost if the buffer is full.
-    pub(super) fn push(&self, event: Vec<u8>) {
+    pub(super) fn push(&self, event: Encoded) {
         let buffer = &self.shared.counters.buffer;
         match self.events.try_send(event) {
             Ok(()) => buffer.succeeded(),
@@ -57,13 +58,13 @@ impl Queue {
 }
 
 async fn run<D, F>(
-    mut events: mpsc::Receiver<Vec<u8>>,
+    mut events: mpsc::Receiver<Encoded>,
     mut stop: watch::Receiver<bool>,
     limits: Batch,
     concurrency: usize,
     deliver: D,
 ) where
-    D: Fn(Vec<Vec<u8>>) -> F + Send + Sync + 'static,
+    D: Fn(Vec<Encoded>) -> F + Send + Sync + 'static,
     F: Future<Output = ()> + Send + 'static,
 {
     let mut throttle = limits.throttle.map(|(rate, burst)| Throttle::new(rate, burst, Instant::now()));
@@ -96,7 +97,7 @@ async fn run<D, F>(
 }
 
 /// Fills a batch until it is full or has waited long enough. It stays empty if there will be no more events.
-async fn collect(events: &mut mpsc::Receiver<Vec<u8>>, batch: &mut Vec<Vec<u8>>, limits: &Batch) {
+async fn collect(events: &mut mpsc::Receiver<Encoded>, batch: &mut Vec<Encoded>, limits: &Batch) {
     if batch.is_empty() {
         match events.recv().await {
             Some(event) => batch.push(event),
@@ -114,7 +115,7 @@ async fn collect(events: &mut mpsc::Receiver<Vec<u8>>, batch: &mut Vec<Vec<u8>>,
 }
 
 /// Splits a batch into parts of at most `limit` bytes. A larger event is a part of its own.
-fn split(batch: Vec<Vec<u8>>, limit: Option<usize>) -> Vec<Vec<Vec<u8>>> {
+fn split(batch: Vec<Encoded>, limit: Option<usize>) -> Vec<Vec<Encoded>> {
     let Some(limit) = limit else { return vec![batch] };
     let (mut parts, mut part, mut size) = (Vec::new(), Vec::new(), 0);
     for event in batch {
@@ -141,7 +142,7 @@ mod tests {
             Batch { buffer: 10, max_events: 1, max_bytes: None, max_wait: Duration::ZERO, throttle: None };
         let (sender, mut delivered) = mpsc::unbounded_channel();
         let queue = Queue::start(limits, 2, shared, move |batch| {
-            let sender = sender.clone();
+            let (sender, batch) = (sender.clone(), Vec::from_iter(batch.into_iter().map(|event| event.text)));
             async move {
                 if batch == [b"hangs"] {
                     std::future::pending::<()>().await;
@@ -149,16 +150,16 @@ mod tests {
                 let _ = sender.send(batch);
             }
         });
-        queue.push(b"hangs".to_vec());
-        queue.push(b"next".to_vec());
+        queue.push(b"hangs".to_vec().into());
+        queue.push(b"next".to_vec().into());
         assert_eq!(delivered.recv().await, Some(vec![b"next".to_vec()]));
     }
 
     #[test]
     fn batches_are_split_by_size() {
-        let batch = || [3, 3, 9, 1].map(|length| vec![0; length]).to_vec();
+        let batch = || Vec::from([3, 3, 9, 1].map(|length| Encoded::from(vec![0; length])));
         let sizes = |limit| -> Vec<Vec<usize>> {
-            split(batch(), limit).iter().map(|part| part.iter().map(Vec::len).collect()).collect()
+            split(batch(), limit).iter().map(|part| part.iter().map(Encoded::len).collect()).collect()
         };
         assert_eq!(sizes(None), [vec![3, 3, 9, 1]]);
         assert_eq!(sizes(Some(6)), [vec![3, 3], vec![9], vec![1]]);

@@ -1,7 +1,8 @@
 //! Collects what is known about one request and writes its events.
 
 use super::Audit;
-use super::event::{Event, ResponseStatus, remove_managed_fields};
+use super::encoded::{Encoded, List};
+use super::event::{Event, ResponseStatus, remove_managed_fields, remove_own_managed_fields};
 use super::incoming::{AUDIT_ID, Incoming, header};
 use super::policy::{Extent, Level, Stage};
 use bytes::Bytes;
@@ -90,6 +91,7 @@ impl RequestAudit {
             status: None,
             request: None,
             response: None,
+            list: None,
             received,
             reached: received,
             annotations: Default::default(),
@@ -210,7 +212,7 @@ impl Recorder {
     }
 
     /// Writes the event of a stage, unless the policy omits it; see [`Audit::write`].
-    fn write(&self, stage: Stage) -> (bool, Option<Vec<u8>>) {
+    fn write(&self, stage: Stage) -> (bool, Option<Encoded>) {
         if self.extent.omit_stages.contains(stage) {
             return (true, None);
         }
@@ -310,13 +312,22 @@ impl Recorder {
         self.event.lock().response = Some(json);
     }
 
+    /// Records a list as the response body. `chunks` gets what must be done to each object, and returns JSON on one line.
+    pub(crate) fn list<C>(&self, chunks: impl FnOnce(Option<fn(&mut Value)>) -> C)
+    where
+        C: Iterator<Item = Bytes> + Clone + Send + Sync + 'static,
+    {
+        let list = List::new(chunks(self.extent.omit_managed_fields.then_some(remove_own_managed_fields)));
+        self.event.lock().list = Some(list);
+    }
+
     /// Records a response of any kind; of a `Status`, at least the result.
     pub(crate) fn response_tree(&self, tree: &Value) {
         let status = ResponseStatus::read(tree);
         let body = self.wants_response().then(|| self.encode(tree));
         let mut event = self.event.lock();
         event.status = status;
-        event.response = body;
+        (event.response, event.list) = (body, None);
     }
 
     /// Records an error response.

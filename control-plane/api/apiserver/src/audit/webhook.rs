@@ -1,6 +1,7 @@
 //! The webhook as a destination of events: posts them as an `EventList` over HTTPS.
 
 use super::config::{Mode, WebhookConfig};
+use super::encoded::Encoded;
 use super::event::Event;
 use super::queue::Queue;
 use super::{Shared, encode};
@@ -38,7 +39,7 @@ impl Caller {
 
     /// Sends events and repeats failed calls. Returns whether the webhook took them. When the server stops, each batch has one
     /// more attempt.
-    async fn send(&self, events: &[Vec<u8>]) -> bool {
+    async fn send(&self, events: &[Encoded]) -> bool {
         let body = Bytes::from(list(events));
         let mut stop = self.shared.stop.subscribe();
         let mut delay = self.initial_backoff;
@@ -65,9 +66,14 @@ impl Caller {
 }
 
 /// An `EventList` of encoded events.
-fn list(events: &[Vec<u8>]) -> Vec<u8> {
+fn list(events: &[Encoded]) -> Vec<u8> {
     let mut body = br#"{"kind":"EventList","apiVersion":"audit.k8s.io/v1","metadata":{},"items":["#.to_vec();
-    body.extend_from_slice(&events.join(&b','));
+    body.reserve(events.iter().map(|event| event.len() + 2).sum());
+    for (position, event) in events.iter().enumerate() {
+        body.extend((position > 0).then_some(b','));
+        // Writing into memory does not fail.
+        let _ = event.write_to(&mut body);
+    }
     body.extend_from_slice(b"]}");
     body
 }
@@ -110,9 +116,9 @@ impl Webhook {
     }
 
     /// Encodes an event and adds it to the buffer, or returns it to be sent.
-    pub(super) fn take(&self, event: &Event) -> Option<Vec<u8>> {
-        let mut item = Vec::new();
-        let format = |event: &Event, out: &mut Vec<u8>| event.write_json(true, out);
+    pub(super) fn take(&self, event: &Event) -> Option<Encoded> {
+        let mut item = Encoded::default();
+        let format = |event: &Event, out: &mut Encoded| event.write_json(true, out);
         let truncate = &self.caller.shared.counters.truncate;
         if !encode(event, self.max_event, truncate, format, &mut item) {
             return None;
@@ -127,7 +133,7 @@ impl Webhook {
     }
 
     /// Sends an event that [`Webhook::take`] returned. Returns whether the webhook took it.
-    pub(super) async fn send(&self, item: Vec<u8>) -> bool {
+    pub(super) async fn send(&self, item: Encoded) -> bool {
         self.caller.send(&[item]).await
     }
 }

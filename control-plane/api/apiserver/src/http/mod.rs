@@ -6,6 +6,7 @@ pub(crate) mod accept;
 pub(crate) mod body;
 pub(crate) mod document;
 mod indented;
+pub(crate) mod list;
 pub(crate) mod options;
 pub(crate) mod order;
 mod peer;

@@ -1,10 +1,10 @@
 //! Builds responses: objects, lists and statuses in the negotiated format.
 
 use super::accept::{Accept, Form, Media};
-use super::indented;
+use super::list::{ListPieces, list_kind};
 use super::stalled::{Pieces, UntilStalled};
 use crate::http::order::Ordered;
-use crate::http::table::{self, Columns, IncludeObject, partial, table, write_partial};
+use crate::http::table::{Columns, IncludeObject, partial, table, write_partial};
 use bytes::{BufMut, Bytes, BytesMut};
 use flate2::Compression;
 use flate2::write::GzEncoder;
@@ -120,7 +120,7 @@ pub(crate) fn discovery(accept: &Accept, document: &Value) -> Response<Body> {
 }
 
 /// Serializes a JSON value as YAML or JSON.
-fn text(accept: &Accept, value: &Value) -> Vec<u8> {
+pub(super) fn text(accept: &Accept, value: &Value) -> Vec<u8> {
     match accept.media {
         Media::Yaml => yaml::document(value),
         _ if value["kind"] == "Status" && value["apiVersion"] == "v1" => {
@@ -255,7 +255,7 @@ pub(crate) fn object_bytes(
 
 impl Shape<'_> {
     /// The strategy that has the columns of the objects.
-    fn strategy(&self) -> &dyn Strategy {
+    pub(super) fn strategy(&self) -> &dyn Strategy {
         match self.row.subresource(self.subresource) {
             Some(subresource) if subresource.name == "scale" => &Scale,
             _ => &*self.row.strategy,
@@ -278,20 +278,6 @@ pub(crate) fn object(
     Ok(bytes(code, accept, object_bytes(accept, shape, object, true)?))
 }
 
-fn list_metadata(listing: &Listing) -> Value {
-    let mut metadata = json!({});
-    if listing.revision > 0 {
-        metadata["resourceVersion"] = listing.revision.to_string().into();
-    }
-    if let Some(token) = &listing.token {
-        metadata["continue"] = token.encode().into();
-        if let Some(remaining) = listing.remaining {
-            metadata["remainingItemCount"] = remaining.into();
-        }
-    }
-    metadata
-}
-
 /// A response with a list, streamed from the shared object buffers. `budget` has a permit for each byte that all lists together may
 /// keep encoded.
 pub(crate) async fn list(
@@ -300,62 +286,18 @@ pub(crate) async fn list(
     listing: Listing,
     budget: &Arc<Semaphore>,
 ) -> Result<Response<Body>, Status> {
-    let row = shape.row;
-    let partial_form = matches!(accept.form, Form::Partial | Form::PartialList);
-    let (api_version, kind) = if partial_form {
-        (accept.meta_version().to_owned(), "PartialObjectMetadataList".to_owned())
-    } else {
-        (row.gvk.api_version(), row.list_kind().into_owned())
-    };
     if accept.media == Media::Protobuf && accept.form != Form::Table {
-        return protobuf_list(accept, partial_form, (&api_version, &kind), listing, budget).await;
+        let (api_version, kind) = list_kind(accept, shape.row);
+        return protobuf_list(accept, accept.form != Form::Object, (&api_version, &kind), listing, budget)
+            .await;
     }
-    let metadata = list_metadata(&listing);
-    let (columns, now) = (shape.columns(accept, true), jiff::Timestamp::now());
-    let items = match accept.form {
-        Form::Table => Items::Rows(row.strategy.clone(), columns, now),
-        Form::Object => Items::Whole,
-        Form::Partial | Form::PartialList => Items::Partial(accept.meta_version()),
-    };
-    let (head, tail) = match (accept.form, accept.is_line()) {
-        (Form::Table, true) => {
-            let (version, definitions) = (accept.meta_version(), table::definitions(&*row.strategy, columns));
-            let head = format!(
-                "{{\"kind\":\"Table\",\"apiVersion\":\"{version}\",\"metadata\":{metadata},\"columnDefinitions\":{definitions},\"rows\":["
-            );
-            (head, "]}\n".to_owned())
-        }
-        (_, true) => {
-            let head = format!(
-                "{{\"kind\":\"{kind}\",\"apiVersion\":\"{api_version}\",\"metadata\":{metadata},\"items\":["
-            );
-            (head, "]}\n".to_owned())
-        }
-        (form, false) => {
-            let empty = match form {
-                Form::Table => table(shape.strategy(), &[], metadata, columns, now),
-                _ => json!({"kind": kind, "apiVersion": api_version, "metadata": metadata, "items": []}),
-            };
-            if listing.items.is_empty() {
-                return Ok(value(200, accept, &empty));
-            }
-            indented::around(accept, &text(accept, &empty), items.key())
-        }
-    };
-    let size = head.len() + listing.items.iter().map(|o| o.body().len() + 48).sum::<usize>();
-    let objects = listing.items.into_iter();
-    let mut pieces = ListPieces { accept: *accept, head: Some(head), tail, objects, first: true, items };
+    let size = listing.items.iter().map(|o| o.body().len() + 48).sum::<usize>();
+    let mut pieces = ListPieces::new(accept, shape, listing);
     let first = pieces.next().unwrap_or_default();
-    if pieces.objects.as_slice().is_empty() && first.len() < PIECE {
+    if pieces.is_complete() && first.len() < PIECE {
         return Ok(bytes(200, accept, first));
     }
     Ok(streamed(200, accept, Box::new(std::iter::once(first).chain(pieces)), size))
-}
-
-/// A list in the negotiated representation, as compact JSON in memory.
-pub(crate) async fn list_bytes(accept: &Accept, shape: Shape<'_>, listing: Listing) -> Result<Bytes, Status> {
-    let body = list(&accept.line(), shape, listing, &Arc::new(Semaphore::new(0))).await?.into_body();
-    Ok(body.collect().await.map_err(Status::internal)?.to_bytes())
 }
 
 /// Number of objects that are encoded before yielding to other tasks.
@@ -443,74 +385,6 @@ impl Iterator for MessagePieces {
     }
 }
 
-/// What a list has of each object.
-enum Items {
-    Whole,
-    /// Its partial metadata, with this version of the meta group.
-    Partial(&'static str),
-    /// Its row of a table.
-    Rows(Arc<dyn Strategy>, Columns, jiff::Timestamp),
-}
-
-impl Items {
-    /// The field that has them.
-    fn key(&self) -> &'static str {
-        if matches!(self, Items::Rows(..)) { "rows" } else { "items" }
-    }
-
-    fn tree(&self, object: &Arc<Object>) -> Value {
-        match self {
-            Items::Whole => object.value(),
-            Items::Partial(api_version) => partial(api_version, object),
-            Items::Rows(strategy, columns, now) => table::row(&**strategy, object, *columns, *now),
-        }
-    }
-}
-
-/// A list or table in chunks of JSON or YAML.
-struct ListPieces {
-    accept: Accept,
-    head: Option<String>,
-    tail: String,
-    objects: std::vec::IntoIter<Arc<Object>>,
-    first: bool,
-    items: Items,
-}
-
-impl Iterator for ListPieces {
-    type Item = Bytes;
-
-    fn next(&mut self) -> Option<Bytes> {
-        let mut out = BytesMut::new();
-        match self.head.take() {
-            Some(head) => out.put_slice(head.as_bytes()),
-            None if self.objects.as_slice().is_empty() => return None,
-            None => out.reserve(PIECE + (PIECE >> 2)),
-        }
-        for object in self.objects.by_ref() {
-            if !std::mem::take(&mut self.first) && self.accept.media != Media::Yaml {
-                out.put_u8(b',');
-            }
-            match &self.items {
-                items if !self.accept.is_line() => {
-                    let alone = text(&self.accept, &json!({items.key(): [items.tree(&object)]}));
-                    out.put_slice(indented::item(&self.accept, &alone, items.key()));
-                }
-                Items::Whole => object.write_json(&mut out),
-                Items::Partial(api_version) => write_partial(api_version, &object, &mut out),
-                rows @ Items::Rows(..) => out.put_slice(rows.tree(&object).to_string().as_bytes()),
-            }
-            if out.len() >= PIECE {
-                break;
-            }
-        }
-        if self.objects.as_slice().is_empty() {
-            out.put_slice(self.tail.as_bytes());
-        }
-        Some(out.freeze())
-    }
-}
-
 /// A response with this media type and text.
 pub(crate) fn text_response(
     code: StatusCode,
@@ -530,27 +404,6 @@ mod tests {
 
     fn budget(bytes: usize) -> Arc<Semaphore> {
         Arc::new(Semaphore::new(bytes))
-    }
-
-    #[test]
-    fn list_chunks_form_valid_json() {
-        let body = |n: usize| json!({"apiVersion": "v1", "kind": "X", "metadata": {"name": format!("n{n}")}, "d": "x".repeat(3000)});
-        for count in [0, 1, 2, 60] {
-            let items: Vec<_> = (0..count)
-                .map(|n| Arc::new(Object::from_value(body(n), n as u64 + 1, &[]).unwrap()))
-                .collect();
-            let pieces = ListPieces {
-                accept: Accept::default(),
-                head: Some("{\"items\":[".into()),
-                tail: "]}".into(),
-                objects: items.into_iter(),
-                first: true,
-                items: Items::Whole,
-            };
-            let joined: Vec<u8> = pieces.flat_map(|piece| piece.to_vec()).collect();
-            let tree: Value = serde_json::from_slice(&joined).unwrap();
-            assert_eq!(tree["items"].as_array().unwrap().len(), count);
-        }
     }
 
     #[tokio::test]

@@ -2,7 +2,8 @@
 
 use crate::audit::{Audit, Incoming, RequestAudit};
 use crate::http::accept::Accept;
-use crate::http::response::{self, Shape};
+use crate::http::list::ListPieces;
+use crate::http::response::Shape;
 use crate::http::table::IncludeObject;
 use crate::server::ApiServer;
 use futures::StreamExt;
@@ -60,7 +61,7 @@ impl RecordedClient {
     }
 
     /// The list as it would be sent, if response bodies are recorded.
-    async fn record_list(&self, audit: &RequestAudit, path: &str, list: &ObjectList) -> Result<(), Status> {
+    fn record_list(&self, audit: &RequestAudit, path: &str, list: &ObjectList) -> Result<(), Status> {
         let Some(recorder) = audit.recorder().filter(|recorder| recorder.wants_response()) else {
             return Ok(());
         };
@@ -75,7 +76,7 @@ impl RecordedClient {
             remaining: None,
         };
         let shape = Shape { row: &row, subresource: "", include: IncludeObject::default() };
-        recorder.response(response::list_bytes(&Accept::default(), shape, listing).await?);
+        recorder.list(|edit| ListPieces::new(&Accept::default(), shape, listing).edited(edit));
         Ok(())
     }
 }
@@ -93,7 +94,7 @@ impl Client for RecordedClient {
                 recorder.response(object.to_json())
             }
             Ok(Answer::List(ref list)) => {
-                if let Err(error) = self.record_list(&audit, &path, list).await {
+                if let Err(error) = self.record_list(&audit, &path, list) {
                     tracing::warn!(path, %error, "cannot record the body of a response");
                 }
             }

@@ -7,6 +7,7 @@ use crate::audit::Recorder;
 use crate::compact;
 use crate::gate::Permit;
 use crate::http::accept::{self, Accept, AcceptedFormats, Form, Offer};
+use crate::http::list::ListPieces;
 use crate::http::options::{self, Deletion};
 use crate::http::response::{self, Shape};
 use crate::http::table::IncludeObject;
@@ -91,7 +92,9 @@ impl RequestContext<'_> {
 
     async fn list(&self, listing: Listing) -> Result<Response<Body>, Status> {
         if let Some(audit) = self.audit.filter(|audit| audit.wants_response()) {
-            audit.response(response::list_bytes(&self.accept, self.shape(), listing.clone()).await?);
+            audit.list(|edit| {
+                ListPieces::new(&self.accept.line(), self.shape(), listing.clone()).edited(edit)
+            });
         }
         response::list(&self.accept, self.shape(), listing, self.encoded_lists).await
     }

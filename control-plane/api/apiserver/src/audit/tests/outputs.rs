@@ -1,5 +1,6 @@
 //! Where events go, and what happens when they cannot get there.
 
+use super::super::event::remove_managed_fields;
 use super::super::{Audit, Batch, Config, Format, MAX_DETACHED, Mode, WebhookConfig};
 use super::{Site, config, policy, site_with};
 use crate::Handlers;
@@ -7,6 +8,8 @@ use crate::server::Limits;
 use crate::tests::https::{HttpsServer, https_server};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
+use skep_allocations::Meter;
+use skep_registry::hooks::full;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -128,7 +131,7 @@ async fn calls_that_no_request_waits_for_are_limited() {
     let site = site(send_to(&webhook, Mode::Blocking, 1)).await;
     // None of them begins before this task waits.
     for _ in 0..MAX_DETACHED + 5 {
-        site.audit.send_detached(Vec::new());
+        site.audit.send_detached(Vec::new().into());
     }
     assert_eq!(site.metric("apiserver_audit_error_total{plugin=\"webhook\"}"), 5);
 }
@@ -178,6 +181,43 @@ async fn large_events_lose_their_bodies() {
         assert_eq!(event["objectRef"]["name"], name);
         assert_eq!(event.get("requestObject").is_some(), name == "small");
         assert_eq!(event["annotations"].get("audit.k8s.io/truncated").is_some(), name == "large");
+    }
+}
+
+#[tokio::test]
+async fn lists_are_recorded_whole_without_a_copy_in_memory() {
+    const MAPS: &str = "/api/v1/namespaces/d/configmaps";
+    const SIZES: (usize, usize) = (100, 40_000);
+    let omitting = policy("RequestResponse").replace("rules", "omitManagedFields: true, rules");
+    for (policy, mode, max_event) in [
+        (policy("RequestResponse"), Mode::Blocking, None),
+        (policy("RequestResponse"), Mode::Batch, None),
+        (policy("RequestResponse"), Mode::Blocking, Some(100_000)),
+        (omitting, Mode::Blocking, None),
+    ] {
+        let settings = |_: &Path, config: &mut Config| {
+            let log = config.log.as_mut().unwrap();
+            (log.mode, log.max_event, log.buffer) = (mode, max_event, 1000);
+        };
+        let policy = policy.replace("rules: [", "rules: [{level: None, verbs: [create]}, ");
+        let site = site_with(&policy, Limits::default(), Handlers::default(), settings).await;
+        for number in 0..SIZES.0 {
+            let map = json!({"metadata": {"name": number.to_string()}, "data": {"k": "x".repeat(SIZES.1)}});
+            assert_eq!(site.server.json("POST", MAPS, map).await.code, 201);
+        }
+        let mut listed = site.server.get(MAPS).await.body;
+        let meter = Meter::start(usize::MAX);
+        let response = site.server.raw(http::Request::get(MAPS).body(full("")).unwrap()).await;
+        let peak = meter.stop().peak;
+        assert!(response.status().is_success() && peak < SIZES.0 * SIZES.1 / 4, "{peak} bytes with {policy}");
+        site.audit.stop().await;
+        if policy.contains("omitManagedFields") {
+            remove_managed_fields(&mut listed);
+        }
+        assert!(
+            site.last().get("responseObject") == Some(&listed).filter(|_| max_event.is_none()),
+            "{policy}"
+        );
     }
 }
 
