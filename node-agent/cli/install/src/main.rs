@@ -1,5 +1,6 @@
 //! `skep`: sets up, joins and resets the machines of a cluster.
 
+use anstream::{print, println};
 use clap::{CommandFactory, Parser, Subcommand};
 use skep_configuration::paths::Paths;
 use skep_configuration::settings::KEYS;
@@ -156,7 +157,9 @@ fn execute(cli: Cli) -> anyhow::Result<()> {
         }
         Command::Check { join, server, cis, .. } => skep_host_checks::command(&paths, join, server, cis),
         Command::Completion { shell } => {
-            clap_complete::generate(shell, &mut Cli::command(), "skep", &mut std::io::stdout());
+            let mut script = Vec::new();
+            clap_complete::generate(shell, &mut Cli::command(), "skep", &mut script);
+            print!("{}", String::from_utf8_lossy(&script));
             Ok(())
         }
         Command::Config => {

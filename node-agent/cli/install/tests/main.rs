@@ -1,6 +1,7 @@
 //! The integration tests of `skep`. They are one program, which is linked once.
 
 mod machines;
+mod output;
 mod preinst;
 mod reference;
 mod sequences;

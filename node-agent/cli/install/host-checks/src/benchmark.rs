@@ -1,5 +1,6 @@
 //! The CIS Kubernetes Benchmark on this machine, by its files and by the command lines that its settings give the daemons.
 
+use anstream::{print, println};
 use anyhow::{Context, Result, bail};
 use skep_configuration::{Paths, Settings, commands, hardening};
 use skep_local_node::cluster_settings::Report;

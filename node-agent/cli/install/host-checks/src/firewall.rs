@@ -1,6 +1,7 @@
 //! Finds firewall rules that drop packets which this machine needs, and rules that drop packets but do not apply to node ports.
 
 use crate::{Part, Problems, ranges};
+use anstream::print;
 use anyhow::{Result, bail};
 use skep_base::cidr::IpNet;
 use skep_configuration::{Cluster, Paths, Settings};

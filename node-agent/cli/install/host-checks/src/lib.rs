@@ -14,6 +14,7 @@ mod trials;
 pub use benchmark::restrict_files;
 pub use firewall::check_upgrade;
 
+use anstream::println;
 use anyhow::{Result, bail};
 use api_address::Stage;
 use skep_configuration::{Cluster, Paths, Settings, hardening};

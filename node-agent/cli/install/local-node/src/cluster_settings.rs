@@ -2,6 +2,7 @@
 
 use crate::api::{self, Api};
 use crate::terminal;
+use anstream::print;
 use anyhow::{Context, Result, bail};
 use http::Method;
 use serde::Deserialize;

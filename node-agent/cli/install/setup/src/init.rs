@@ -3,6 +3,7 @@
 use crate::first_pool::FirstPool;
 use crate::restore::Restored;
 use crate::{system_files, token};
+use anstream::println;
 use anyhow::{Context, Result, bail};
 use http::Method;
 use serde_json::json;

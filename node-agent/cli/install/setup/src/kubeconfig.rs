@@ -1,5 +1,6 @@
 //! `skep kubeconfig`: the administrator's kubeconfig for another machine.
 
+use anstream::print;
 use anyhow::{Result, bail};
 use skep_configuration::Paths;
 use skep_local_node::record::{Record, Role};

@@ -1,6 +1,7 @@
 //! `skep token`: bootstrap tokens, as in kubeadm.
 
 use crate::bootstrap_token::Token;
+use anstream::{print, println};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use base64::{Engine, engine::general_purpose::STANDARD};
 use clap::Subcommand;

@@ -1,5 +1,6 @@
 //! `skep support-bundle`: an archive with logs, settings and state, without secrets.
 
+use anstream::println;
 use skep_local_node::secrets;
 
 use crate::status;

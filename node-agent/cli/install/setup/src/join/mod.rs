@@ -10,6 +10,7 @@ pub use target::{Target, parse_address};
 
 use crate::init::{mark_control_plane, save_flags};
 use crate::system_files;
+use anstream::println;
 use anyhow::{Context, Result, bail};
 use certificate::Identity;
 use skep_client::{Config, Credentials, release};

@@ -1,5 +1,6 @@
 //! The copy of a server's data that outlives a reset: a snapshot, or the files themselves if none can be written.
 
+use anstream::println;
 use anyhow::{Context, Result};
 use skep_configuration::{Paths, files};
 use skep_local_node::last_snapshot::{self, Before};

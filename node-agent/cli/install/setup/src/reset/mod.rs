@@ -12,6 +12,7 @@ mod trees;
 mod volumes;
 
 use crate::system_files;
+use anstream::{print, println};
 use anyhow::{Result, bail, ensure};
 use kept::Entries;
 use last_copy::LastCopy;

@@ -5,6 +5,7 @@ mod pods;
 mod webhooks;
 
 use crate::volumes;
+use anstream::print;
 use anyhow::{Result, bail};
 use jiff::{SignedDuration, Timestamp};
 use skep_client::pod_cidrs;
