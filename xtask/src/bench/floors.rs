@@ -1,5 +1,5 @@
-//! The floors of all ratios to a peer in the same run. Each floor is derived from the worst figure among the runs that
-//! `docs/performance.md` and its history record. A ratio without a recorded figure has no floor.
+//! The floors of all ratios to a peer in the same run. Each floor is derived from the worst figure that is recorded here. A ratio
+//! without a recorded figure has no floor.
 
 use Recorded::{Cost, Interval, Median, Rate};
 

@@ -9,6 +9,11 @@ use super::{Fault, Source};
 use crate::markdown::{self, DOCS, SUMMARY};
 use crate::publish::pages::INSTALLED;
 
+/// The most words that a task page should have.
+const TASK_WORDS: usize = 1200;
+/// The line of the table of contents after which pages may be longer.
+const REFERENCE: &str = "\n# Reference\n";
+
 /// Checks all Markdown files.
 #[must_use]
 pub fn check(root: &Path, files: &[Source]) -> Vec<Fault> {
@@ -89,6 +94,20 @@ fn unlisted_pages(files: &[Source]) -> Vec<Fault> {
     pages.filter(|path| !listed.contains(path)).map(fault).collect()
 }
 
+/// The task pages that have too many words. Those are the pages before the reference in the table of contents.
+#[must_use]
+pub fn long_pages(files: &[Source]) -> Vec<Fault> {
+    let Some(summary) = files.iter().find(|file| file.path == SUMMARY) else { return Vec::new() };
+    let tasks = markdown::pages(summary.text.split(REFERENCE).next().unwrap_or_default());
+    let warning = |page: &Source| {
+        let words = page.text.split_whitespace().filter(|word| word.contains(char::is_alphanumeric)).count();
+        let what =
+            format!("has {words} words, more than {TASK_WORDS}: move details to a page of the reference");
+        (words > TASK_WORDS).then(|| Fault { at: page.path.clone(), what })
+    };
+    files.iter().filter(|file| tasks.contains(&file.path)).filter_map(warning).collect()
+}
+
 /// The terms of a glossary row that are in none of its files: `| term, other term | meaning | `file` |`.
 fn missing_terms<'a>(root: &Path, row: &'a str) -> impl Iterator<Item = &'a str> {
     let files = named_paths(row).filter_map(|path| std::fs::read_to_string(root.join(path)).ok());
@@ -141,6 +160,15 @@ mod tests {
         let files = [(SUMMARY, "- [A](a.md)"), ("docs/a.md", ""), ("docs/b.md", ""), ("README.md", "")];
         let faults = unlisted_pages(&files.map(|(path, text)| source(path, text)));
         assert_eq!(Vec::from_iter(faults.iter().map(|fault| &fault.at)), ["docs/b.md"]);
+    }
+
+    #[test]
+    fn only_long_pages_before_the_reference_get_a_warning() {
+        let (full, long) = ("| word ".repeat(TASK_WORDS), "word ".repeat(TASK_WORDS + 1));
+        let summary = "- [A](a.md)\n- [B](b.md)\n\n# Reference\n\n- [C](c.md)";
+        let files = [(SUMMARY, summary), ("docs/a.md", &full), ("docs/b.md", &long), ("docs/c.md", &long)];
+        let warnings = long_pages(&files.map(|(path, text)| source(path, text)));
+        assert_eq!(Vec::from_iter(warnings.iter().map(|warning| &warning.at)), ["docs/b.md"]);
     }
 
     #[test]

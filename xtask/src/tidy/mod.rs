@@ -15,12 +15,15 @@ use anyhow::Result;
 use crate::layout::Layout;
 use crate::repository::{Fault, Source, read_tree};
 
-/// Checks all rules. `staged` are the groups of tests that `.ci/run` runs.
+/// Checks all rules, and prints warnings. `staged` are the groups of tests that `.ci/run` runs.
 ///
 /// # Errors
 /// When the repository cannot be read.
 pub fn check(layout: &Layout, staged: &[&str]) -> Result<Vec<Fault>> {
     let files = read_tree(&layout.root)?;
+    for Fault { at, what } in docs::long_pages(&files) {
+        eprintln!("warning: {at} {what}");
+    }
     let mut faults = edges::check(&edges::workspace(layout)?);
     faults.extend(features::check(layout)?);
     faults.extend(sources::check(&files));

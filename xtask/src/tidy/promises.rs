@@ -1,11 +1,13 @@
-//! The rule for `SPECIFICATION.md`: a stage of `.ci/run` tests each promise, unless the promise says that it is checked for a release.
+//! The rule for `SPECIFICATION.md`: a stage of `.ci/run` tests each promise, unless the promise says that it is checked for a release,
+//! or periodically.
 
 use super::docs::named_paths;
 use super::{Fault, Source};
 
 const FILE: &str = "SPECIFICATION.md";
-/// In the column of tests, these words precede all that no stage runs.
+/// In the column of tests, these words precede all that no stage runs: checks that block a release, and the others.
 const RELEASE: &str = "checked for a release";
+const PERIODIC: &str = "checked periodically";
 
 /// Checks all promises. `staged` are the groups of `cargo xtask test` that a stage runs.
 #[must_use]
@@ -21,7 +23,9 @@ pub fn check(files: &[Source], staged: &[&str]) -> Vec<Fault> {
             && !tests.starts_with("---")
             && let Some(fault) = fault(tests, files, staged)
         {
-            let what = format!("{fault}: name a test that .ci/run runs, or write \"{RELEASE}: `COMMAND`\"");
+            let what = format!(
+                "{fault}: name a test that .ci/run runs, or write \"{RELEASE}\" or \"{PERIODIC}\" before a command"
+            );
             faults.push(Fault { at: format!("{FILE}:{}", number + 1), what });
         }
     }
@@ -31,7 +35,8 @@ pub fn check(files: &[Source], staged: &[&str]) -> Vec<Fault> {
 /// What is wrong with the tests of a promise.
 fn fault(tests: &str, files: &[Source], staged: &[&str]) -> Option<String> {
     let quoted = |text| str::split(text, '`').skip(1).step_by(2);
-    let (regular, release) = tests.split_once(RELEASE).map_or((tests, None), |(a, b)| (a, Some(b)));
+    let mark = [RELEASE, PERIODIC].iter().filter_map(|words| tests.find(words)).min();
+    let (regular, release) = mark.map_or((tests, None), |at| (&tests[..at], Some(&tests[at..])));
     if quoted(release.unwrap_or(regular)).next().is_none() {
         return Some("the promise has no test".to_owned());
     }
@@ -75,6 +80,7 @@ mod tests {
             "`tests/a`, `tests/a/mod.rs`, `tests/a/b.rs`",
             "`cargo xtask test machines`",
             "checked for a release: `tests/ignored.rs`",
+            "checked periodically: `cargo xtask soak`; checked for a release: `cargo xtask bench start`",
             "`tests/a`; the time is checked for a release: `cargo xtask bench start`",
         ] {
             assert_eq!(faults(tests), [], "{tests}");
@@ -95,6 +101,7 @@ mod tests {
             "`cargo xtask bench start`",
             "[record](tests/a)",
             "checked for a release",
+            "checked periodically",
             "`tests/ignored.rs`; checked for a release: `cargo xtask bench start`",
         ] {
             let faults = faults(tests);
