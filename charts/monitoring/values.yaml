@@ -1,4 +1,4 @@
-# Values for the chart kube-prometheus-stack: see docs/monitoring.md.
+# Values for the chart kube-prometheus-stack: see docs/operations.md.
 
 # Scheduler and controllers are part of the API server's process, and kube-proxy's work is the agent's. Their rules and dashboards stay,
 # and read those targets.

@@ -32,7 +32,7 @@ fn flags(line: &[OsString]) -> Flags {
     }
     if ["help", "h", "version"].iter().any(|name| flags.contains_key(*name)) {
         println!("skep-server {} for envtest", env!("CARGO_PKG_VERSION"));
-        println!("See /usr/share/skep/manual/testing.md in Skep's package.");
+        println!("See /usr/share/skep/manual/docker.md#envtest in Skep's package.");
         std::process::exit(0);
     }
     flags
