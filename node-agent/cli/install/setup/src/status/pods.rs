@@ -37,7 +37,8 @@ fn warning(pod: &PodDetails) -> Option<String> {
     let reasons = reasons.chain(pod.condition("Ready").map(|ready| &ready.reason));
     let reason = reasons.filter_map(|reason| reason.non_empty()).find(|reason| *reason != "Completed");
     let reason = reason.unwrap_or(if phase == PodPhase::Other { "no status" } else { phase.as_str() });
-    Some(format!("pod {} is not ready ({reason}): see `kubectl describe pod`", name(pod)))
+    let command = format!("kubectl describe pod -n {} {}", pod.metadata.namespace, pod.metadata.name);
+    Some(format!("pod {} is not ready ({reason}): see `{command}`", name(pod)))
 }
 
 fn name(pod: &PodDetails) -> String {
@@ -99,7 +100,10 @@ mod tests {
             let other = pod(phase, "False", json!({state: {"reason": reason}}));
             let (count, warnings) = summary(&items(&json!({"items": [ready, completed, other]})));
             assert_eq!(count, "1 of 3 running, 1 completed");
-            assert_eq!(warnings, [format!("pod a/b is not ready ({reason}): see `kubectl describe pod`")]);
+            assert_eq!(
+                warnings,
+                [format!("pod a/b is not ready ({reason}): see `kubectl describe pod -n a b`")]
+            );
         }
     }
 
