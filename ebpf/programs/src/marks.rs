@@ -9,8 +9,6 @@ use skep_abi::limits;
 #[derive(Clone, Copy)]
 #[repr(u32)]
 pub(crate) enum Mark {
-    /// It has got DNAT. If its interface is stacked on another uplink, as a macvlan is, `from_net` sees it again.
-    Translated = 0x5300,
     /// It arrives for the second time, after [`crate::stack::receive_again`].
     ReceivedAgain = 0x5301,
     /// It is in the tunnel, and keeps the mark when it gets its outer headers.
@@ -21,6 +19,9 @@ pub(crate) enum Mark {
     ForRemotePod = 0x5304,
     /// It is the reply of a pod with an egress address to a client outside the cluster, and must not get SNAT.
     Reply = 0x5305,
+    /// It has got DNAT. If its interface is stacked on another uplink, as a macvlan is, `from_net` sees it again. The value must not be
+    /// 0x5300, which nodes of 0.4.0 send over veth pairs.
+    Translated = 0x5306,
 }
 
 /// The mark after those of egress addresses ([`skep_abi::EgressAddress::mark`]).
@@ -58,7 +59,7 @@ impl Mark {
     /// Removes any mark, but not an index that a filter of the host has set.
     #[inline(always)]
     pub(crate) fn remove(ctx: &TcContext) {
-        if (Self::Translated as u32..END).contains(&index(ctx)) {
+        if (Self::ReceivedAgain as u32..END).contains(&index(ctx)) {
             set_index(ctx, 0);
         }
     }

@@ -310,6 +310,12 @@ step_remote_pod() {
     kubectl get pods --selector app=web --field-selector spec.nodeName=machine2 --output 'jsonpath={.items[0].status.podIP} {.items[0].metadata.name}'
 }
 
+# Gives the Service of the Deployment the node port 30080.
+step_node_port() {
+    kubectl patch service web --type=json --patch '[{"op": "add", "path": "/spec/type", "value": "NodePort"},
+        {"op": "add", "path": "/spec/ports/0/nodePort", "value": 30080}]'
+}
+
 step_new_keys() {
     skep-server rotate token-key --grace-period 1s
     skep-server rotate ca --grace-period 1s
