@@ -49,7 +49,7 @@ fn tests_that_one_step_skips_run_in_another() {
 }
 
 #[test]
-fn all_that_is_checked_for_a_release_is_a_step() {
+fn all_that_is_checked_outside_the_gate_is_a_step() {
     let calls: Vec<_> = STEPS.iter().flat_map(calls).collect();
     let is_step = |words: &[&str]| calls.iter().any(|call| words.iter().all(|word| call.contains(word)));
     let groups = crate::gate::long_groups();
@@ -60,7 +60,8 @@ fn all_that_is_checked_for_a_release_is_a_step() {
         assert!(is_step(&["bench", name]), "{name}");
     }
     let text = fs::read_to_string(Layout::find().root.join("SPECIFICATION.md")).unwrap();
-    let checks = text.lines().filter_map(|line| Some(line.split_once("checked for a release:")?.1));
+    let kinds = ["checked for a release:", "checked periodically:"];
+    let checks = text.lines().flat_map(|line| kinds.map(|kind| Some(line.split_once(kind)?.1))).flatten();
     let commands =
         checks.flat_map(|check| check.split('`')).filter_map(|code| code.strip_prefix("cargo xtask "));
     // The groups are covered above, and the whole benchmark `failover` includes its part `api`.
