@@ -12,6 +12,11 @@ use skep_reports::{Measure, ServiceName};
 use skep_views::service::{Port, ServiceSpec};
 use std::collections::{BTreeMap, BTreeSet};
 
+/// Whether any attempt of a series has succeeded.
+fn has_worked(one: &Series<'_>) -> bool {
+    one.points.iter().any(|point| point.sums.count > point.sums.errors)
+}
+
 impl<'a> Search<'a> {
     /// The series of a link with most errors in the window, among those that meet a condition.
     fn worst(&self, link: &Link<'a>, is: impl Fn(&Series<'_>) -> bool) -> Option<&'a Series<'a>> {
@@ -77,10 +82,36 @@ impl<'a> Search<'a> {
             [one] => format!("Network policy {one} drops {what}."),
             several => format!("None of the network policies {} allows {what}.", listed(several)),
         };
+        let summary = summary + &self.doubtful_target(link, one.port).unwrap_or_default();
         Some(
             found(Cause { policy, ..place(Kind::Policy, server, &[]) }, summary, self.trace(one))
                 .with([evidence]),
         )
+    }
+
+    /// The ports that the pods of a server declare, or on which it has worked.
+    fn ports(&self, server: &Party) -> BTreeSet<u16> {
+        let declared = self.pods(server).into_iter().flat_map(|pod| &pod.ports).map(|(port, _)| *port);
+        let received = self.traffic.received(server).into_iter();
+        received
+            .filter(|one| one.event.is_none() && has_worked(one))
+            .map(|one| one.port)
+            .chain(declared)
+            .collect()
+    }
+
+    /// A sentence about a Service that leads to none of these ports. Its packets are dropped before a pod could refuse them, so nothing
+    /// proves that the port is wrong.
+    fn doubtful_target(&self, link: &Link<'a>, port: u16) -> Option<String> {
+        let ServiceName { namespace, name } =
+            link.series.iter().filter(|one| one.port == port).find_map(|one| one.service.as_ref())?;
+        let ports = self.ports(link.server);
+        (matches!(link.server, Party::Workload(..)) && !ports.is_empty() && !ports.contains(&port)).then(|| {
+            format!(
+                " Check Service {namespace}/{name} first: it has the targetPort {port}, but its pods have port {}.",
+                listed(&ports)
+            )
+        })
     }
 
     /// Why a Service has no endpoint, for the clients of a link or for anybody.
@@ -166,11 +197,7 @@ impl<'a> Search<'a> {
         self.worst(link, is_refusal).filter(|_| link.connects.failed >= 0.3 * link.failed())?;
         let one = self.worst(link, |one| one.measure == Measure::Connections)?;
         let (server, port, pods) = (link.server, one.port, self.pods(link.server));
-        let all = Vec::from_iter(self.traffic.received(server).into_iter().filter(|one| one.event.is_none()));
-        let works = |one: &&&Series<'_>| one.points.iter().any(|point| point.sums.count > point.sums.errors);
-        let mut ports = BTreeSet::from_iter(all.iter().filter(works).map(|one| one.port));
-        let has_worked = ports.contains(&port);
-        ports.extend(pods.iter().flat_map(|pod| &pod.ports).map(|(port, _)| *port));
+        let ports = self.ports(server);
         let fails = |one: &&&'a Series<'a>| {
             let sums = one.sum(&self.scope.window);
             one.measure == Measure::Connections && sums.errors >= 0.1 * link.connects.failed
@@ -178,7 +205,7 @@ impl<'a> Search<'a> {
         let refusing =
             BTreeSet::from_iter(link.series.iter().filter(fails).map(|one| one.server.pod.as_str()));
         let refusing = Vec::from_iter(refusing);
-        let is_wrong = !has_worked && !ports.contains(&port) && matches!(server, Party::Workload(..));
+        let is_wrong = !ports.contains(&port) && matches!(server, Party::Workload(..));
         if !is_wrong {
             // A pod that restarts refuses connections for a moment.
             let own =
@@ -208,8 +235,9 @@ impl<'a> Search<'a> {
         };
         cause.service.clone_from(name);
         let edit = kubectl(&format!("edit service -n {namespace} {name}"));
-        let serves =
-            |party: &Party| self.traffic.received(party).iter().filter(works).any(|one| one.port == port);
+        let serves = |party: &Party| {
+            self.traffic.received(party).iter().any(|one| one.port == port && has_worked(one))
+        };
         if let Some(meant) = self.facts.selected(service).into_iter().map(Party::of).find(serves) {
             let selector = self.facts.service(service).map(ServiceSpec::selector_text).unwrap_or_default();
             let summary = format!(

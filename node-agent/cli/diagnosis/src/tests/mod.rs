@@ -201,6 +201,24 @@ fn mistakes_in_the_configuration_are_named() {
 }
 
 #[test]
+fn a_wrong_target_port_is_named_beside_the_policy_that_drops_it() {
+    for seed in seeds() {
+        for (fault, is_named) in [(Fault::ClosedPort("api"), true), (Fault::Policy("api"), false)] {
+            let mut shop = Shop::new(Random::named(seed, "closed port"), 90.0);
+            (shop.fault, shop.during) = (fault, 60.0..1e6);
+            let facts = shop.run();
+            for answer in [ask(&facts), diagnose(&facts, &target(TargetKind::Workload, "api"), None)] {
+                let context = format!("SKEP_SEED={seed}: {:?}\n{}", shop.fault, answer.text());
+                assert_eq!(named(&answer), Some((Kind::Policy, "shop/tighten")), "{context}");
+                let hint = "Service shop/api first: it has the targetPort 9000, but its pods have port 8080.";
+                assert_eq!(answer.summary.contains("targetPort"), is_named, "{context}");
+                assert_eq!(answer.summary.ends_with(hint), is_named, "{context}");
+            }
+        }
+    }
+}
+
+#[test]
 fn a_cycle_of_dependencies_does_not_hide_the_cause() {
     check("cycle", |shop| {
         shop.has_cycle = true;

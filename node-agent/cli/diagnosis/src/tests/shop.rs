@@ -28,6 +28,8 @@ pub(super) enum Fault {
     Port(&'static str),
     Dns(&'static str),
     Policy(&'static str),
+    /// Its Service has a wrong port, which a policy does not allow.
+    ClosedPort(&'static str),
     NoEndpoints(&'static str),
     /// Its connections are opened, and end without a call.
     Handshake(&'static str),
@@ -279,6 +281,9 @@ impl Shop {
             }
             Fault::Port(name) if name == to => {
                 return self.fail_to_connect(sides, to, 9000, at..at, "refused");
+            }
+            Fault::ClosedPort(name) if name == to => {
+                return self.fail_to_connect(sides, to, 9000, at..at + PATIENCE, "policy");
             }
             Fault::Policy(name) if name == to => {
                 return self.fail_to_connect(sides, to, port, at..at + PATIENCE, "policy");
