@@ -32,8 +32,9 @@ const BALANCER: u16 = 80;
 /// Host numbers of the scanners, and of a further address of the first node.
 const SCANNERS: [u8; 2] = [100, 101];
 const FURTHER: u8 = 102;
-/// How long an answer or a report is awaited. A scan that is repeated waits longer, up to the second time.
+/// How long a probe waits for an answer or a report at first.
 const SILENCE: Duration = Duration::from_millis(500);
+/// Each repeated scan waits twice as long, up to this limit.
 const LONGEST_SILENCE: Duration = Duration::from_secs(16);
 
 /// A connection of the scan.

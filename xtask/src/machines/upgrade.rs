@@ -55,7 +55,7 @@ pub(super) fn test(layout: &Layout, long: bool) -> Result<()> {
     Ok(fs::remove_dir_all(files)?)
 }
 
-/// A client outside the cluster gets answers at the node port of each machine. Its requests go to any of the two pods.
+/// A client outside the cluster gets answers at the node port of each machine. Its requests go to either pod.
 fn check_node_ports(layout: &Layout, network: &Network) -> Result<()> {
     let demo = layout.bin().join("skep-demo");
     for address in ["192.0.2.11:30080", "192.0.2.12:30080"] {

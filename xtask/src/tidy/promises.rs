@@ -5,9 +5,10 @@ use super::docs::named_paths;
 use super::{Fault, Source};
 
 const FILE: &str = "SPECIFICATION.md";
-/// In the column of tests, these words precede all that no stage runs: checks that block a release, and the others.
 const RELEASE: &str = "checked for a release";
 const PERIODIC: &str = "checked periodically";
+/// In the column of tests, one of these phrases precedes the checks that `.ci/run` does not run.
+pub(crate) const OUTSIDE_THE_GATE: [&str; 2] = [RELEASE, PERIODIC];
 
 /// Checks all promises. `staged` are the groups of `cargo xtask test` that a stage runs.
 #[must_use]
@@ -35,7 +36,7 @@ pub fn check(files: &[Source], staged: &[&str]) -> Vec<Fault> {
 /// What is wrong with the tests of a promise.
 fn fault(tests: &str, files: &[Source], staged: &[&str]) -> Option<String> {
     let quoted = |text| str::split(text, '`').skip(1).step_by(2);
-    let mark = [RELEASE, PERIODIC].iter().filter_map(|words| tests.find(words)).min();
+    let mark = OUTSIDE_THE_GATE.iter().filter_map(|words| tests.find(words)).min();
     let (regular, release) = mark.map_or((tests, None), |at| (&tests[..at], Some(&tests[at..])));
     if quoted(release.unwrap_or(regular)).next().is_none() {
         return Some("the promise has no test".to_owned());

@@ -60,7 +60,7 @@ fn all_that_is_checked_outside_the_gate_is_a_step() {
         assert!(is_step(&["bench", name]), "{name}");
     }
     let text = fs::read_to_string(Layout::find().root.join("SPECIFICATION.md")).unwrap();
-    let kinds = ["checked for a release:", "checked periodically:"];
+    let kinds = crate::tidy::promises::OUTSIDE_THE_GATE;
     let checks = text.lines().flat_map(|line| kinds.map(|kind| Some(line.split_once(kind)?.1))).flatten();
     let commands =
         checks.flat_map(|check| check.split('`')).filter_map(|code| code.strip_prefix("cargo xtask "));
