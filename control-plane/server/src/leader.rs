@@ -19,7 +19,7 @@ use skep_client::{Client, Collection};
 use skep_controllers::{Controllers, LoadBalancer, ManagedResource, PolicyChecker};
 use skep_registry::cache::Caches;
 use skep_registry::request::UserInfo;
-use skep_store::{Leadership, MemberId, Term};
+use skep_store::{Leadership, MemberId, Term, Txn};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Runtime;
@@ -33,6 +33,8 @@ const RETRY: Duration = Duration::from_secs(1);
 /// How long the work goes on while the other servers do not confirm that this one leads. That does no harm, because writes are refused if
 /// another one does. To start again would take longer: all objects are read.
 const UNCONFIRMED: Duration = Duration::from_secs(2);
+/// Longest wait for the threads of a runtime that ends. One may hang in a read of a file.
+const ENDING: Duration = Duration::from_secs(10);
 
 /// A runtime that can be dropped inside another runtime. Its tasks end at their next await.
 struct TermRuntime(Option<Runtime>);
@@ -43,6 +45,13 @@ impl TermRuntime {
         let runtime = crate::new_runtime()?;
         runtime.spawn(work);
         Ok(TermRuntime(Some(runtime)))
+    }
+
+    /// Ends the tasks, and waits for those that are between two awaits. In the same term, the store would accept their writes after those of
+    /// the next runtime.
+    async fn end(mut self) {
+        let end = move || self.0.take().map(|runtime| runtime.shutdown_timeout(ENDING));
+        let _ = tokio::task::spawn_blocking(end).await;
     }
 }
 
@@ -102,9 +111,12 @@ impl Leader {
                 Ok(()) = authorities.changed() => false,
                 () = this.settings.changed(&values) => false,
             };
-            drop(runtime);
+            runtime.end().await;
             if is_over {
                 tracing::info!("this server is no longer the leader");
+            } else {
+                // The writes that the tasks have queued are applied before this empty one, so the next tasks read their results.
+                let _ = store.txn(Txn { compare: Vec::new(), ops: Vec::new() }).await;
             }
         }
     }
@@ -333,6 +345,21 @@ mod tests {
         }
         drop(sender);
         assert!(!term_ends(&mut leadership, 1, 7).await, "the store has stopped");
+    }
+
+    #[tokio::test]
+    async fn the_end_of_a_runtime_waits_for_a_task_that_does_not_await() {
+        let has_written = Arc::new(AtomicBool::new(false));
+        let (started, running) = tokio::sync::oneshot::channel();
+        let writes = has_written.clone();
+        let term = TermRuntime::start(async move {
+            let _ = started.send(());
+            std::thread::sleep(Duration::from_millis(200));
+            writes.store(true, Ordering::SeqCst);
+        });
+        running.await.unwrap();
+        term.unwrap().end().await;
+        assert!(has_written.load(Ordering::SeqCst));
     }
 
     #[tokio::test]
