@@ -72,27 +72,25 @@ pub(crate) fn owner(netns: u64) -> Owner {
 /// Stores a peer of a socket, in place of an earlier one for the same front end. A TCP socket has only one.
 #[inline(never)]
 pub(crate) fn store(cookie: u64, new: &SocketPeer) {
+    if let Some(peer) = find(cookie, |peer| replaces(new, peer)) {
+        return replace(peer, new);
+    }
+    // The shares are outside of the loops, because verifiers check a call again in each round.
     let account = Account::of(Shared::Sockets, new.owner);
-    let mut key = SocketKey { cookie, index: 0 };
-    while key.index < SocketKey::PEERS {
-        match get(&key) {
-            None => {
-                if shares::admits(account) == 0 {
-                    return;
-                }
-                // Another thread may have taken the index.
-                if SOCKETS.insert(&key, new, u64::from(BPF_NOEXIST)).is_ok() {
-                    return shares::added(account);
-                }
-            }
-            Some(peer) if replaces(new, peer) => return replace(peer, new),
-            Some(_) => {}
+    if new.frontend.flags & UDP == 0 || get(&SocketKey { cookie, index: SocketKey::PEERS - 1 }).is_none() {
+        if shares::admits(account) == 0 {
+            return;
         }
-        key.index += 1;
+        // Another thread may take the first free index at any time.
+        let inserts =
+            |index| SOCKETS.insert(&SocketKey { cookie, index }, new, u64::from(BPF_NOEXIST)).is_ok();
+        if (0..SocketKey::PEERS).any(inserts) {
+            return shares::added(account);
+        }
     }
     // SAFETY: the helper has no precondition.
-    key.index = u64::from(unsafe { bpf_get_prandom_u32() }) % SocketKey::PEERS;
-    if let Some(peer) = get(&key) {
+    let index = u64::from(unsafe { bpf_get_prandom_u32() }) % SocketKey::PEERS;
+    if let Some(peer) = get(&SocketKey { cookie, index }) {
         shares::refused(account);
         replace(peer, new);
     }
