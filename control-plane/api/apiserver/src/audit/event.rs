@@ -117,14 +117,18 @@ pub(crate) struct Event {
     pub(super) status: Option<ResponseStatus>,
     /// The request body as JSON on one line.
     pub(super) request: Option<Bytes>,
-    /// The response body as JSON on one line.
-    pub(super) response: Option<Bytes>,
-    /// The same for a list.
-    pub(super) list: Option<List>,
+    pub(super) response: Option<ResponseBody>,
     pub(super) received: Timestamp,
     /// When the stage was reached.
     pub(super) reached: Timestamp,
     pub(super) annotations: Annotations,
+}
+
+/// The body of a response, as JSON on one line.
+#[derive(Clone)]
+pub(super) enum ResponseBody {
+    Whole(Bytes),
+    List(List),
 }
 
 /// `authentication.k8s.io/v1` `UserInfo`.
@@ -228,15 +232,16 @@ impl Event {
         // Writing texts into memory does not fail.
         let _ = serde_json::to_writer(&mut *out, &head);
         out.pop();
-        for (key, body) in [("requestObject", &self.request), ("responseObject", &self.response)] {
-            if let Some(body) = body {
-                let _ = write!(out, ",\"{key}\":");
-                out.extend_from_slice(body);
-            }
+        if let Some(body) = &self.request {
+            out.extend_from_slice(b",\"requestObject\":");
+            out.extend_from_slice(body);
         }
-        if let Some(list) = &self.list {
+        if let Some(body) = &self.response {
             out.extend_from_slice(b",\"responseObject\":");
-            encoded.push_list(list);
+            match body {
+                ResponseBody::Whole(json) => out.extend_from_slice(json),
+                ResponseBody::List(list) => encoded.push_list(list),
+            }
         }
         // The brace that begins the tail becomes a comma.
         let out = &mut encoded.text;
@@ -279,7 +284,7 @@ impl Event {
 
     /// The event without bodies, for a place that cannot take them.
     pub(super) fn without_bodies(&self) -> Event {
-        let mut event = Event { request: None, response: None, list: None, ..self.clone() };
+        let mut event = Event { request: None, response: None, ..self.clone() };
         event.annotations.insert(TRUNCATED.into(), "true".into());
         event
     }

@@ -2,7 +2,7 @@
 
 use super::Audit;
 use super::encoded::{Encoded, List};
-use super::event::{Event, ResponseStatus, remove_managed_fields, remove_own_managed_fields};
+use super::event::{Event, ResponseBody, ResponseStatus, remove_managed_fields, remove_own_managed_fields};
 use super::incoming::{AUDIT_ID, Incoming, header};
 use super::policy::{Extent, Level, Stage};
 use bytes::Bytes;
@@ -91,7 +91,6 @@ impl RequestAudit {
             status: None,
             request: None,
             response: None,
-            list: None,
             received,
             reached: received,
             annotations: Default::default(),
@@ -309,7 +308,7 @@ impl Recorder {
             json = self.encode(&tree);
         }
         json.truncate(json.trim_ascii_end().len());
-        self.event.lock().response = Some(json);
+        self.event.lock().response = Some(ResponseBody::Whole(json));
     }
 
     /// Records a list as the response body. `chunks` gets what must be done to each object, and returns JSON on one line.
@@ -318,7 +317,7 @@ impl Recorder {
         C: Iterator<Item = Bytes> + Clone + Send + Sync + 'static,
     {
         let list = List::new(chunks(self.extent.omit_managed_fields.then_some(remove_own_managed_fields)));
-        self.event.lock().list = Some(list);
+        self.event.lock().response = Some(ResponseBody::List(list));
     }
 
     /// Records a response of any kind; of a `Status`, at least the result.
@@ -327,7 +326,7 @@ impl Recorder {
         let body = self.wants_response().then(|| self.encode(tree));
         let mut event = self.event.lock();
         event.status = status;
-        (event.response, event.list) = (body, None);
+        event.response = body.map(ResponseBody::Whole);
     }
 
     /// Records an error response.
