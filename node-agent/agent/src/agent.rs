@@ -502,6 +502,7 @@ async fn open_dataplane(
         map_scale: flags.ebpf_map_scale,
         memory: skep_pods_host::machine::capacity().0.unsigned_abs(),
     };
+    tracing::info!("starting the dataplane; the kernel may take a while to verify its programs");
     let dataplane = tokio::task::spawn_blocking(move || Dataplane::open(config)).await?;
     let dataplane = DataplaneHandle(Arc::new(dataplane.context("cannot start the dataplane")?));
     tracing::info!(report = ?dataplane.0.opened(), "dataplane started");

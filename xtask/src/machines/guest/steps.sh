@@ -110,17 +110,8 @@ step_images() {
     echo 'registry-mirrors: {docker.io: ["http://127.0.0.1:5000"]}' >/etc/skep/config.yaml.d/mirror.yaml
 }
 
-# set_up COMMAND ARGUMENT…: runs `skep init` or `skep join`. An emulated kernel may verify the eBPF programs for longer than the command
-# waits. It is then repeated once the agent answers.
-set_up() {
-    skep "$@" 2>&1 | tee /tmp/set-up.log && return
-    ! in_container && grep -q 'is not ready after' /tmp/set-up.log || return
-    await 600 "the agent" curl --silent --show-error --fail --max-time 30 http://127.0.0.1:10248/healthz
-    skep "$@"
-}
-
 step_init() {
-    set_up init "$@"
+    skep init "$@"
     [ "$(stat -L -c %a /etc/kubernetes/admin.conf)" = 600 ] || fail "others can read the administrator's credentials"
 }
 
@@ -566,7 +557,7 @@ step_network() {
 
 step_join_command() { skep token create --print-join-command "$@"; }
 
-step_join() { set_up join "$@"; }
+step_join() { skep join "$@"; }
 
 # step_patience: an emulated machine may not answer for seconds.
 step_patience() { echo 'election-timeout: 10s' >>/etc/skep/config.yaml; }

@@ -10,8 +10,10 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// Longest wait for the server, and for the node.
+/// Longest wait for the server.
 pub const TIMEOUT: Duration = Duration::from_secs(300);
+/// Longest wait for the node. On an emulated machine, the kernel takes minutes to verify the agent's eBPF programs.
+pub const NODE_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// A wait ends when a program has exited this often during it.
 const EXITS: u32 = 4;
@@ -19,11 +21,12 @@ const EXITS: u32 = 4;
 /// As [`api::wait`], but fails as soon as one of these units keeps exiting: a program that refuses a setting does so at each start.
 fn wait_unless_failing<T>(
     what: &str,
+    limit: Duration,
     needed: &[&str],
     mut poll: impl FnMut() -> Result<T, String>,
 ) -> Result<T> {
     let mut before = BTreeMap::new();
-    api::wait(what, TIMEOUT, || {
+    let waited = api::wait(what, limit, || {
         poll().map(Ok).or_else(|why| {
             let failure = needed.iter().find_map(|unit| {
                 let restarts = units::restarts(unit);
@@ -31,12 +34,13 @@ fn wait_unless_failing<T>(
             });
             failure.map(|cause| Err(anyhow!(cause))).ok_or(why)
         })
-    })?
+    });
+    waited.map_err(|late| anyhow!("{late} (see `journalctl -u 'skep-*'`)"))?
 }
 
 /// Waits until this machine's own server is ready, and returns an administrator's client for it.
 pub fn await_server(paths: &Paths) -> Result<Api> {
-    wait_unless_failing("the server", &[units::SERVER], || {
+    wait_unless_failing("the server", TIMEOUT, &[units::SERVER], || {
         let api = api::administrator(paths).map_err(|_| "it has not written its certificates yet".to_owned());
         match api {
             Ok(api) if api.ready() => Ok(api),
@@ -51,7 +55,7 @@ pub fn await_server(paths: &Paths) -> Result<Api> {
 
 /// Waits until a node is Ready, or [lacks only its plugin](pod_network::lacks_plugin). Returns whether it is Ready.
 pub fn wait_for_node(api: &Api, name: &str, settings: &Settings) -> Result<bool> {
-    wait_unless_failing(&format!("node {name}"), units::OF_WORKER, || {
+    wait_unless_failing(&format!("node {name}"), NODE_TIMEOUT, units::OF_WORKER, || {
         let why = match api.node(name) {
             Ok(node) => match api::readiness(&node) {
                 Ok(()) => return Ok(true),

@@ -187,7 +187,7 @@ impl Restored {
         // Containers on one host have the same boot ID, and so has a machine after `skep reset`.
         let restored = Timestamp::try_from(paths.restored().metadata()?.modified()?)?;
         let is_new = |time| is_between(time, restored, Timestamp::now());
-        api::wait(&format!("node {name}"), skep_local_node::own_node::TIMEOUT, || {
+        api::wait(&format!("node {name}"), skep_local_node::own_node::NODE_TIMEOUT, || {
             let node = api.node(name).map_err(|refusal| refusal.message)?;
             let is_own = node.status.info.boot_id == boot.trim()
                 && node.status.conditions.iter().any(|one| is_new(one.last_heartbeat_time));
