@@ -3,6 +3,7 @@
 //! Before a package replaces files, it keeps the former programs in [`Paths::former_programs`]. `skep run` starts those, also after a crash
 //! or a reboot, until the check has passed and has removed them.
 
+use anstream::println;
 use anyhow::{Context, Result, bail};
 use skep_configuration::{Paths, commands};
 use skep_local_node::last_snapshot::{self, Before};

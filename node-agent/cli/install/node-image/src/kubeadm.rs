@@ -1,6 +1,7 @@
 //! `kubeadm init` and `kubeadm join` as kind calls them.
 
 use crate::setup;
+use anstream::println;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use jiff::SignedDuration;
 use serde_json::{Value, json};

@@ -9,6 +9,7 @@ mod supervisor;
 
 pub use k3s::Flags as K3sFlags;
 
+use anstream::println;
 use anyhow::{Context, Result, ensure};
 use jiff::SignedDuration;
 use skep_configuration::{Paths, Settings};

@@ -5,6 +5,7 @@ use super::additions::{self, Merged};
 use super::registries_yaml;
 use super::release::{self, Release, stamp};
 use super::{configuration_for, dump};
+use anstream::println;
 use anyhow::{Context, Result, bail, ensure};
 use nix::sys::signal::Signal;
 use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};

@@ -7,6 +7,7 @@ pub(crate) mod volume;
 pub use inputs::Flags;
 
 use crate::setup;
+use anstream::println;
 use anyhow::{Context, Result, anyhow, ensure};
 use http::Method;
 use inputs::Inputs;
