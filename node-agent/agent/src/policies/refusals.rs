@@ -1,6 +1,7 @@
 //! Names the policy and the rule that have dropped a packet.
 
 use super::{Decision, Policies};
+use nix::time::{ClockId, clock_gettime};
 use skep_abi::policy::REPORTING;
 use skep_dataplane::PodAttachment;
 use skep_dataplane::trace::{Direction, PodConnection};
@@ -9,7 +10,8 @@ use std::time::{Duration, Instant};
 
 /// How long an answer is used again.
 const PERIOD: Duration = Duration::from_secs(2);
-/// The time that the search for answers may take in a period. A port scan would otherwise delay all events of the node.
+/// The CPU time that the search for answers may take in a period. A port scan would otherwise delay all events of the node. The time
+/// in which a search waits for a CPU or a lock does not count, or a busy node would name only its first drops.
 const EFFORT: Duration = Duration::from_millis(100);
 
 /// The answers of the present period.
@@ -25,10 +27,10 @@ impl Recent {
     fn answer(
         &mut self,
         connection: PodConnection,
-        now: impl Fn() -> Instant,
+        asked: Instant,
+        cpu_time: impl Fn() -> Duration,
         search: impl FnOnce() -> Refusal,
     ) -> Refusal {
-        let asked = now();
         if self.began.is_none_or(|began| asked - began >= PERIOD) {
             *self = Recent { began: Some(asked), ..Recent::default() };
         }
@@ -36,13 +38,19 @@ impl Recent {
             Some((_, answer)) => answer.clone(),
             None if self.spent >= EFFORT => Refusal::default(),
             None => {
+                let before = cpu_time();
                 let answer = search();
                 self.answers.push((connection, answer.clone()));
-                self.spent += now() - asked;
+                self.spent += cpu_time().saturating_sub(before);
                 answer
             }
         }
     }
+}
+
+/// The CPU time that this thread has used. Linux always has that clock.
+fn cpu_time() -> Duration {
+    clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).map(Duration::from).unwrap_or_default()
 }
 
 impl Policies {
@@ -76,7 +84,7 @@ impl Policies {
             // The policies have changed since.
             _ => Refusal::default(),
         };
-        self.0.refusals.lock()[usize::from(is_reported)].answer(connection, Instant::now, search)
+        self.0.refusals.lock()[usize::from(is_reported)].answer(connection, Instant::now(), cpu_time, search)
     }
 }
 
@@ -86,26 +94,42 @@ mod tests {
     use skep_dataplane::Protocol;
     use std::cell::Cell;
 
+    fn connection(port: u16) -> PodConnection {
+        let address = [10, 0, 0, 1].into();
+        PodConnection {
+            pod: address,
+            peer: address,
+            port,
+            protocol: Protocol::Tcp,
+            direction: Direction::Ingress,
+        }
+    }
+
+    fn named() -> Refusal {
+        Refusal { policies: vec!["guard".into()], ..Refusal::default() }
+    }
+
     #[test]
     fn a_scan_gets_no_names_beyond_the_effort_of_a_period() {
-        let (mut recent, now) = (Recent::default(), Cell::new(Instant::now()));
+        let (mut recent, start, used) = (Recent::default(), Instant::now(), Cell::new(Duration::ZERO));
         let mut is_named = |port, after| {
-            now.set(now.get() + after);
-            let address = [10, 0, 0, 1].into();
-            let connection = PodConnection {
-                pod: address,
-                peer: address,
-                port,
-                protocol: Protocol::Tcp,
-                direction: Direction::Ingress,
-            };
             let search = || {
-                now.set(now.get() + EFFORT / 2);
-                Refusal { policies: vec!["guard".into()], ..Refusal::default() }
+                used.set(used.get() + EFFORT / 2);
+                named()
             };
-            recent.answer(connection, || now.get(), search) != Refusal::default()
+            recent.answer(connection(port), start + after, || used.get(), search) == named()
         };
         assert_eq!([1, 2, 3, 1].map(|port| is_named(port, Duration::ZERO)), [true, true, false, true]);
         assert!(is_named(3, PERIOD));
+    }
+
+    #[test]
+    fn a_search_that_waits_leaves_the_effort_to_the_next_ones() {
+        let (mut recent, start) = (Recent::default(), Instant::now());
+        recent.answer(connection(1), start, cpu_time, || {
+            std::thread::sleep(EFFORT);
+            named()
+        });
+        assert_eq!(recent.answer(connection(2), start, cpu_time, named), named());
     }
 }
