@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 use std::{fs, thread};
 
@@ -37,6 +38,12 @@ const SILENCE: Duration = Duration::from_millis(500);
 /// Each repeated scan waits twice as long, up to this limit.
 const LONGEST_SILENCE: Duration = Duration::from_secs(16);
 
+/// A client's port for UDP. With that of a recent probe, which the kernel may choose, a datagram would continue an open connection.
+fn next_port() -> u16 {
+    static PROBES: AtomicU16 = AtomicU16::new(0);
+    10_000 + PROBES.fetch_add(1, Ordering::Relaxed) % 0x4000
+}
+
 /// A connection of the scan.
 #[derive(Clone, Debug)]
 struct Probe {
@@ -56,7 +63,8 @@ impl Probe {
             if self.protocol == "tcp" {
                 return TcpStream::connect_timeout(&self.target, patience)?.local_addr();
             }
-            let socket = UdpSocket::bind(if self.target.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
+            let socket =
+                UdpSocket::bind((if self.target.is_ipv4() { "0.0.0.0" } else { "::" }, next_port()))?;
             socket.set_read_timeout(Some(patience))?;
             socket.send_to(b"/", self.target)?;
             socket.recv(&mut [0; 100]).and_then(|_| socket.local_addr())
