@@ -1,9 +1,9 @@
 //! All pages of a list have the same resource version, whatever is written meanwhile.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use serde_json::json;
 use skep_tests::{TestCluster, sample};
 use xtask::api::Api;
@@ -20,16 +20,14 @@ fn create(api: &Api, name: &str) -> Result<()> {
     api.create(COLLECTION, &object)?.success().map(drop)
 }
 
-/// Creates and deletes objects in the listed collection until `stop` is set; returns the number of writes.
-fn write_meanwhile(api: &Api, count: usize, stop: &AtomicBool) -> Result<usize> {
-    let mut writes = 0;
+/// Creates and deletes objects in the listed collection until `stop` is set, and counts these `rounds`.
+fn write_meanwhile(api: &Api, count: usize, rounds: &AtomicUsize, stop: &AtomicBool) -> Result<()> {
     while !stop.load(Ordering::Relaxed) {
-        let name = format!("m-{:06}-between", writes * 7_919 % count);
-        create(api, &name)?;
-        api.delete(&format!("{COLLECTION}/m-{:06}", writes * 104_729 % count))?;
-        writes += 1;
+        let round = rounds.fetch_add(1, Ordering::Relaxed);
+        create(api, &format!("m-{:06}-between", round * 7_919 % count))?;
+        api.delete(&format!("{COLLECTION}/m-{:06}", round * 104_729 % count))?;
     }
-    Ok(writes)
+    Ok(())
 }
 
 #[test]
@@ -53,21 +51,19 @@ fn pages_are_consistent_during_writes() -> Result<()> {
             .into_iter()
             .try_for_each(|writer| writer.join().map_err(|_| anyhow::anyhow!("a writer panicked"))?)
     })?;
-    let stop = AtomicBool::new(false);
+    let (rounds, stop) = (AtomicUsize::new(0), AtomicBool::new(false));
     let api = Api::open(&kubeconfig)?;
     std::thread::scope(|scope| -> Result<()> {
-        let (api, flag) = (&api, &stop);
-        let writer = scope.spawn(move || write_meanwhile(api, count, flag));
-        let result = check_pages(&cluster, count);
+        let writer = scope.spawn(|| write_meanwhile(&api, count, &rounds, &stop));
+        let result = check_pages(&cluster, count, &rounds);
         stop.store(true, Ordering::Relaxed);
-        let writes = writer.join().map_err(|_| anyhow::anyhow!("the writer panicked"))??;
-        ensure!(writes > 10, "there were only {writes} writes meanwhile");
+        writer.join().map_err(|_| anyhow::anyhow!("the writer panicked"))??;
         result
     })
 }
 
-/// Reads all pages and compares them with a complete list of the same resource version.
-fn check_pages(cluster: &TestCluster, count: usize) -> Result<()> {
+/// Reads all pages, with a whole round of writes after each, and compares them with a complete list of the same resource version.
+fn check_pages(cluster: &TestCluster, count: usize, rounds: &AtomicUsize) -> Result<()> {
     let (mut names, mut versions, mut token) = (Vec::new(), BTreeSet::new(), String::new());
     let mut pages = 0;
     loop {
@@ -80,6 +76,8 @@ fn check_pages(cluster: &TestCluster, count: usize) -> Result<()> {
         }
         versions.insert(version);
         pages += 1;
+        let begun = rounds.load(Ordering::Relaxed);
+        cluster.wait("writes", || rounds.load(Ordering::Relaxed) > begun + 1)?;
         match list["metadata"]["continue"].as_str() {
             Some(next) if !next.is_empty() => token = next.to_owned(),
             _ => break,
