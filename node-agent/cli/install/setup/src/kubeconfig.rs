@@ -5,13 +5,12 @@ use anyhow::{Result, bail};
 use skep_configuration::Paths;
 use skep_local_node::record::{Record, Role};
 use skep_local_node::{api, kubeconfigs, own_node};
-use std::time::Duration;
 
 /// Prints the kubeconfig. A container may still be starting.
 pub fn print(paths: &Paths, url: Option<&str>) -> Result<()> {
     if paths.is_container() {
         let is_set_up = || Record::read(paths).ok().flatten().filter(|record| record.complete);
-        api::wait("the node", Duration::from_secs(300), || {
+        api::wait("the node", own_node::NODE_TIMEOUT, || {
             is_set_up().ok_or("see the container's log".to_owned())
         })?;
     }

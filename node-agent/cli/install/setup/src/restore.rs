@@ -194,7 +194,7 @@ impl Restored {
             if is_own {
                 has_started(&node, settings)
             } else {
-                Err("its agent has not reported yet".to_owned())
+                Err("its agent has not reported yet (see `journalctl -u skep-agent`)".to_owned())
             }
         })?;
         let reported = api::wait("the status of pods", POD_TIMEOUT, || {
