@@ -74,7 +74,7 @@ impl Owner {
 /// Key of `USAGE` and `ALLOWANCES`: an owner's part of a table, or the whole table.
 #[repr(transparent)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Account(u32);
+pub struct Account(pub u32);
 
 impl Account {
     const WHOLE: u32 = 1 << 16;

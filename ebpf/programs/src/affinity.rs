@@ -15,7 +15,7 @@ const fn account(service: u32) -> Account {
 /// Whether a Service port has room for another client.
 #[inline(always)]
 pub(crate) fn admits(service: u32) -> bool {
-    shares::admits(account(service)) != 0
+    shares::admits(account(service))
 }
 
 /// Stores the backend of a new client. Returns 0 if another connection of this client has stored one in the meantime.

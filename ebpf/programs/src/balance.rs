@@ -11,6 +11,7 @@ use skep_abi::{Addr, AffinityKey, Backend, Range, Service, ServiceKey, SlotKey};
 use crate::maps::{
     AFFINITIES, BACKENDS, LOCAL_BACKENDS, NO_SNAT, NODE_ADDRS, NODES, RANGES, SERVICES, SLOTS, SUBSTITUTES,
 };
+use crate::selected::SelectedBackend;
 use crate::{affinity, remote, skb};
 
 /// Result of looking up an address.
@@ -25,15 +26,6 @@ pub(crate) enum Selection {
     SourceNotAllowed,
     /// Connect to this backend.
     Backend(SelectedBackend),
-}
-
-/// A selected backend.
-#[derive(Clone, Copy, Default)]
-pub(crate) struct SelectedBackend {
-    /// Its key in `BACKENDS`.
-    pub(crate) id: u32,
-    /// Its address and port.
-    pub(crate) backend: Backend,
 }
 
 /// The client of a connection. Each hook implements it, so that a value is only computed when it is needed.

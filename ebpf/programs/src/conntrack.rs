@@ -20,7 +20,7 @@ pub(crate) const fn account(owner: Owner) -> Account {
 /// Whether an owner may have another connection.
 #[inline(always)]
 pub(crate) fn admits(owner: Owner) -> bool {
-    shares::admits(account(owner)) != 0
+    shares::admits(account(owner))
 }
 
 /// Adds an entry, unless one has this key.

@@ -32,11 +32,21 @@ pub(crate) fn count<F: Family>(ctx: &TcContext, packet: &mut Packet, sender: Ope
 fn parse_and_count<F: Family>(ctx: &TcContext, packet: &mut Packet, sender: Opener) {
     let is_whole = skb::transport::<F>(ctx, packet) && packet.has_ports();
     if is_whole && (packet.tuple.proto == proto::UDP || packet.tuple.is_echo()) {
-        add_bytes(packet, u32::from(sender == Opener::Pod));
+        skb::lend(packet);
+        count_datagram(u32::from(sender == Opener::Pod));
     }
 }
 
+#[unsafe(no_mangle)]
 #[inline(never)]
+fn count_datagram(is_from_pod: u32) -> u32 {
+    if let Some(packet) = skb::lent() {
+        add_bytes(packet, is_from_pod);
+    }
+    0
+}
+
+#[inline(always)]
 fn add_bytes(packet: &mut Packet, is_from_pod: u32) {
     let is_fragment = packet.is_fragment();
     let (Some(config), tuple, key) = (config(), &packet.tuple, &mut packet.edge) else { return };

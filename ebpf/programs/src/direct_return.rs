@@ -6,14 +6,13 @@ use aya_ebpf::EbpfContext as _;
 use aya_ebpf::programs::TcContext;
 use skep_abi::config::flags;
 use skep_abi::conntrack::state;
-use skep_abi::{Backend, Config, CtEntry};
+use skep_abi::{Config, CtEntry};
 
-use crate::balance::{self, SelectedBackend};
 use crate::family::Family;
 use crate::maps::ENDPOINTS;
 use crate::packet::{Packed, Packet};
 use crate::route::Route;
-use crate::{dnat, fragment, skb, snat};
+use crate::{balance, dnat, fragment, skb, snat};
 
 /// On the node that received the packet: whether to forward it to its backend with the client's address, without SNAT
 /// to [`Packet::new_addr`]. `reply` is the conntrack entry of the replies.
@@ -99,10 +98,9 @@ fn track(ctx: &TcContext, config: &Config, packet: &mut Packet) -> Packed {
     if is_tracked(packet, now) != 0 {
         return Packed::ok(1);
     }
-    let tuple = &mut packet.tuple;
-    let backend = Backend { addr: tuple.dst, port: tuple.dport, ..Backend::default() };
-    (tuple.dst, tuple.dport) = (packet.new_addr, packet.new_port);
-    let tracked = dnat::track(ctx.as_ptr(), config, packet, &SelectedBackend { id: 0, backend }, 0);
+    dnat::choose_destination(packet);
+    (packet.tuple.dst, packet.tuple.dport) = (packet.new_addr, packet.new_port);
+    let tracked = dnat::track(ctx.as_ptr(), config, packet, 0);
     // The packet itself has the pod's address, which is the new one of the tracked connection.
     (packet.tuple.dst, packet.tuple.dport) = (packet.new_addr, packet.new_port);
     tracked

@@ -17,6 +17,7 @@ use crate::dnat_entries::{belongs_to, client_key, other_connection, reply_entry,
 use crate::family::Family;
 use crate::maps::{CONNTRACK, ENDPOINTS, netns_cookie};
 use crate::packet::{End, Packed, Packet};
+use crate::selected::SelectedBackend;
 use crate::{conntrack, fragment, icmp_error, own_flows, ports, remote, rewrite, shared_port, shares, skb};
 
 /// Where a packet enters the node.
@@ -114,34 +115,36 @@ pub(crate) fn find_backend(
         return Packed::ok(1);
     }
     let origin = if let Ingress::Uplink(origin) = ingress { origin } else { Origin::Cluster };
-    let mut chosen = balance::SelectedBackend::default();
-    let choice = choose(packet, origin, &mut chosen);
+    skb::lend(packet);
+    let choice = dnat_choose(origin);
     if choice != choice::NOT_A_SERVICE && own_flows::is_answer(ctx, packet, now) != 0 {
         return Packed::ok(0);
     }
     let shares_port = match choice {
         choice::BACKEND => {
-            if !remote::admits(&chosen.backend) {
-                choose_other(packet, origin, &mut chosen);
+            if !remote::admits(&packet.chosen.backend) {
+                dnat_choose_other(origin);
             }
-            shared_port::with_direct_connection(
-                ctx,
-                packet,
-                &chosen.backend,
-                matches!(ingress, Ingress::Pod).into(),
-            )
+            shared_port::with_direct_connection(ctx, packet, matches!(ingress, Ingress::Pod).into())
         }
         choice::NOT_A_SERVICE if shared_port::with_service_connection(packet) != 0 => {
-            (chosen.backend.addr, chosen.backend.port) = (packet.tuple.dst, packet.tuple.dport);
+            choose_destination(packet);
             1
         }
         choice::NOT_A_SERVICE => return Packed::ok(0),
         reason => return Packed::err(refusal(reason)),
     };
-    track(ctx, config, packet, &chosen, shares_port)
+    track(ctx, config, packet, shares_port)
 }
 
-/// Results of [`choose`].
+/// Sets [`Packet::chosen`] to the packet's own destination, as a backend of no Service.
+#[inline(always)]
+pub(crate) fn choose_destination(packet: &mut Packet) {
+    let backend = Backend { addr: packet.tuple.dst, port: packet.tuple.dport, ..Backend::default() };
+    packet.chosen = SelectedBackend { id: 0, backend };
+}
+
+/// Results of [`dnat_choose`].
 mod choice {
     pub(super) const NOT_A_SERVICE: u32 = 0;
     pub(super) const BACKEND: u32 = 1;
@@ -159,9 +162,11 @@ const fn refusal(result: u32) -> DropReason {
     }
 }
 
-/// [`balance::select_backend`] with a stack frame of its own.
+/// [`balance::select_backend`] for the lent packet. Sets [`Packet::chosen`].
+#[unsafe(no_mangle)]
 #[inline(never)]
-fn choose(packet: &Packet, origin: Origin, chosen: &mut balance::SelectedBackend) -> u32 {
+fn dnat_choose(origin: Origin) -> u32 {
+    let Some(packet) = skb::lent() else { return choice::NO_BACKEND };
     let (tuple, client) = (&packet.tuple, Client { packet, origin });
     match balance::select_backend(&tuple.dst, tuple.dport, tuple.proto, &client) {
         Selection::NotAService => choice::NOT_A_SERVICE,
@@ -169,17 +174,21 @@ fn choose(packet: &Packet, origin: Origin, chosen: &mut balance::SelectedBackend
         Selection::NoLocalBackend => choice::NO_LOCAL_BACKEND,
         Selection::SourceNotAllowed => choice::OUT_OF_RANGE,
         Selection::Backend(found) => {
-            *chosen = found;
+            packet.chosen = found;
             choice::BACKEND
         }
     }
 }
 
-/// [`balance::replace_excluded`] with a stack frame of its own.
+/// [`balance::replace_excluded`] for [`Packet::chosen`] of the lent packet.
+#[unsafe(no_mangle)]
 #[inline(never)]
-fn choose_other(packet: &Packet, origin: Origin, chosen: &mut balance::SelectedBackend) {
-    let tuple = &packet.tuple;
-    balance::replace_excluded(&tuple.dst, tuple.dport, tuple.proto, &Client { packet, origin }, chosen);
+fn dnat_choose_other(origin: Origin) -> u32 {
+    let Some(packet) = skb::lent() else { return 0 };
+    let (tuple, mut chosen) = (&packet.tuple, packet.chosen);
+    balance::replace_excluded(&tuple.dst, tuple.dport, tuple.proto, &Client { packet, origin }, &mut chosen);
+    packet.chosen = chosen;
+    0
 }
 
 /// DNAT of packets without ports: later fragments, and ICMP errors about replies.
@@ -267,24 +276,17 @@ pub(crate) fn is_untracked(packet: &Packet) -> u32 {
     u32::from(packet.has_ports() && CONNTRACK.get_ptr(packet.tuple.key(CtKind::Service)).is_none())
 }
 
-/// Tracks a new connection in both directions, and sets its destination. Returns 1. With `shares_port`, the connection gets another
-/// source port. Otherwise a backend with Service 0 was selected by another node (direct server return).
+/// Tracks a new connection to [`Packet::chosen`] in both directions, and sets its destination. Returns 1. With `shares_port`, the
+/// connection gets another source port. Otherwise a backend with Service 0 was selected by another node (direct server return).
 #[inline(never)]
-pub(crate) fn track(
-    ctx: *mut c_void,
-    config: &Config,
-    packet: &mut Packet,
-    chosen: &balance::SelectedBackend,
-    shares_port: u32,
-) -> Packed {
-    let backend = &chosen.backend;
-    let is_shared = prepare(packet, backend) | shares_port;
+pub(crate) fn track(ctx: *mut c_void, config: &Config, packet: &mut Packet, shares_port: u32) -> Packed {
+    let is_shared = prepare(packet) | shares_port;
     if !conntrack::admits(packet.entry.owner) {
         return Packed::err(DropReason::TableFull);
     }
     if is_shared != 0 {
         // An SCTP checksum can be updated for one port only, and another node expects this port.
-        if packet.tuple.proto == proto::SCTP || backend.service == 0 && shares_port == 0 {
+        if packet.tuple.proto == proto::SCTP || packet.chosen.backend.service == 0 && shares_port == 0 {
             return Packed::err(DropReason::TupleInUse);
         }
         packet.entry.other_port = packet.tuple.sport;
@@ -296,12 +298,13 @@ pub(crate) fn track(
     } else if conntrack::put(&packet.key, &packet.entry) == 0 {
         return Packed::err(DropReason::TableFull);
     }
-    add_forward_entry(packet, chosen.id)
+    add_forward_entry(packet)
 }
 
 /// Sets a packet's destination, and the key and entry for its replies. Returns 1 if another connection through a Service has that key.
 #[inline(never)]
-fn prepare(packet: &mut Packet, backend: &Backend) -> u32 {
+fn prepare(packet: &mut Packet) -> u32 {
+    let backend = &packet.chosen.backend;
     packet.new_addr = backend.addr;
     packet.new_port = backend.port;
     packet.other_port = 0;
@@ -318,10 +321,10 @@ fn prepare(packet: &mut Packet, backend: &Backend) -> u32 {
 
 /// Completes [`track`] after the reply entry was added. Returns 1.
 #[inline(never)]
-fn add_forward_entry(packet: &mut Packet, backend: u32) -> Packed {
+fn add_forward_entry(packet: &mut Packet) -> Packed {
     let entry = &mut packet.entry;
     (entry.addr, entry.port, entry.other_port) = (packet.new_addr, packet.new_port, packet.other_port);
-    (entry.backend, entry.state) = (backend, state::OPENING);
+    (entry.backend, entry.state) = (packet.chosen.id, state::OPENING);
     if conntrack::put(&packet.tuple.key(CtKind::Service), entry) == 0 {
         conntrack::remove(&packet.key);
         return Packed::err(DropReason::TableFull);

@@ -6,7 +6,6 @@ use skep_abi::pod::{DIR_RX, DIR_TX};
 use skep_abi::policy::Opener;
 use skep_abi::{Addr, DropReason, EventKind};
 
-use crate::packet::Packet;
 use crate::skb::{self, DROP};
 use crate::{balance, capture, count, edge, event, record};
 
@@ -21,10 +20,16 @@ pub(crate) fn unread(ctx: &TcContext, ifindex: u32, direction: u8, reason: DropR
 /// Drops the packet that this run has parsed.
 #[inline(never)]
 pub(crate) fn packet(ctx: &TcContext, ifindex: u32, direction: u8, reason: DropReason) -> i32 {
-    let len = skb::len(ctx);
-    count::dropped(ifindex, direction, reason, len);
     record!(ctx, "dropped at interface {}, reason {}", ifindex, reason as u8);
     capture::dropped(ctx, ifindex, direction, reason);
+    report_drop(ifindex, direction, reason, skb::len(ctx));
+    DROP
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+fn report_drop(ifindex: u32, direction: u8, reason: DropReason, len: u32) -> u32 {
+    count::dropped(ifindex, direction, reason, len);
     let at = event::now();
     if let Some(packet) = skb::current()
         && let tuple = &packet.tuple
@@ -43,12 +48,14 @@ pub(crate) fn packet(ctx: &TcContext, ifindex: u32, direction: u8, reason: DropR
             }
         });
     }
-    DROP
+    0
 }
 
-/// Counts and reports the connection of a packet that passes, although a reporting policy denies it.
+/// Counts and reports the connection of the lent packet, which passes although a reporting policy denies it.
+#[unsafe(no_mangle)]
 #[inline(never)]
-pub(crate) fn reported(packet: &Packet, ifindex: u32, opener: Opener) {
+pub(crate) fn reported(ifindex: u32, opener: Opener) -> u32 {
+    let Some(packet) = skb::current() else { return 0 };
     count::reported(ifindex, if opener == Opener::Peer { DIR_RX } else { DIR_TX });
     let (at, tuple) = (event::now(), &packet.tuple);
     if event::admits(true, at, &tuple.src, &tuple.dst, tuple.dport) {
@@ -60,6 +67,7 @@ pub(crate) fn reported(packet: &Packet, ifindex: u32, opener: Opener) {
             out.set_packet(tuple, packet.tcp_flags, packet.is_reply != 0);
         });
     }
+    0
 }
 
 /// Counts and reports a socket's call to a Service without backends, which is refused.

@@ -40,7 +40,7 @@ pub(crate) fn store(packet: &mut Packet, ifindex: u32, was_known: u32) {
             *flow = new.flow;
             return;
         }
-        if shares::admits(account) != 0 && FLOWS.insert(key, new, u64::from(BPF_NOEXIST)).is_ok() {
+        if shares::admits(account) && FLOWS.insert(key, new, u64::from(BPF_NOEXIST)).is_ok() {
             shares::added(account);
             if was_known != 0 {
                 let _ = POLICY_FLOWS.remove(key);

@@ -19,9 +19,9 @@ use skep_abi::{Addr, Config, Uplink, proto};
 use crate::family::Family;
 use crate::frame::{Frame, store};
 use crate::maps::ANSWER;
-use crate::packet::{End, Packet};
+use crate::packet::{End, Packet, Slot};
 use crate::pod_ranges;
-use crate::skb::{adjust_room, resize};
+use crate::skb::{self, adjust_room, resize};
 
 /// IPv6.
 pub(crate) enum V6 {}
@@ -256,40 +256,49 @@ fn load(ctx: &TcContext, offset: u32, to: *mut u32, len: usize) -> Option<()> {
     (done == 0).then_some(())
 }
 
-/// Skips extension headers; returns 0 if there are too many, or the packet ends before they do.
+/// Skips the extension headers of a packet that has one; returns 0 if there are too many, or the packet ends before they do.
 #[inline(never)]
 fn walk(ctx: &impl Frame, packet: &mut Packet) -> u32 {
+    skb::lend(packet);
     for _ in 0..MAX_EXTENSIONS {
-        let step = Step::of(packet.tuple.proto);
-        if step == Step::Protocol {
-            return 1;
-        }
-        if !packet.has(size_of::<ExtensionStart>() as u32) {
-            return 0;
-        }
-        let Ok(start) = ctx.load::<ExtensionStart>(packet.l4 as usize) else { return 0 };
-        match step {
-            Step::Fragment => {
-                packet.l4 += 8;
-                packet.set_fragment(
-                    start.id,
-                    start.next,
-                    start.has_more_fragments(),
-                    start.fragment_offset(),
-                );
-                packet.tuple.proto = start.next;
-                if start.is_later_fragment() {
-                    return 1; // a later fragment has no layer 4 header
-                }
-            }
-            Step::Routing if start.has_segments_left() => return 1, // like a protocol without ports
-            _ => {
-                packet.l4 += start.bytes();
-                packet.tuple.proto = start.next;
-            }
+        let Ok(start) = ctx.load::<[u32; 2]>(packet.l4 as usize) else { return 0 };
+        match skip_extension(packet.slot, start[0], start[1]) {
+            ANOTHER => {}
+            result => return result,
         }
     }
-    u32::from(Step::of(packet.tuple.proto) == Step::Protocol)
+    0
+}
+
+/// Result of [`skip_extension`], besides those of [`walk`]: another extension header follows.
+const ANOTHER: u32 = 2;
+
+/// Skips the extension header that begins with these words.
+#[unsafe(no_mangle)]
+#[inline(never)]
+fn skip_extension(slot: Slot, first: u32, id: u32) -> u32 {
+    let Some(packet) = skb::in_slot(slot) else { return 0 };
+    if !packet.has(size_of::<ExtensionStart>() as u32) {
+        return 0;
+    }
+    let [next, len, part @ ..] = first.to_ne_bytes();
+    let start = ExtensionStart { next, len, part: u16::from_ne_bytes(part), id };
+    match Step::of(packet.tuple.proto) {
+        Step::Fragment => {
+            packet.l4 += 8;
+            packet.set_fragment(start.id, start.next, start.has_more_fragments(), start.fragment_offset());
+            packet.tuple.proto = start.next;
+            if start.is_later_fragment() {
+                return 1; // a later fragment has no layer 4 header
+            }
+        }
+        Step::Routing if start.has_segments_left() => return 1, // like a protocol without ports
+        _ => {
+            packet.l4 += start.bytes();
+            packet.tuple.proto = start.next;
+        }
+    }
+    if V6::has_extensions(packet) { ANOTHER } else { 1 }
 }
 
 /// The change of a sum of 16-bit words when an address is replaced.

@@ -6,10 +6,16 @@
 //!
 //! Programs read only stable contexts (`__sk_buff`, `bpf_sock_addr`, `bpf_sock_ops`, `xdp_md`), so that one object runs
 //! on every kernel from 5.10.
+//!
+//! The verifier walks a function again for each call and each state of its callers, and keeps these states in kernel memory. It walks
+//! a global function, one with `no_mangle`, only once. On Linux 5.10, and without the kernel's BTF, such a function can take and return
+//! only numbers, so it gets the packet through [`skb::lend`].
 #![no_std]
 #![no_main]
 // The target has no atomic types; see `count::add`.
 #![feature(core_intrinsics)]
+// For `skb::lend`.
+#![feature(asm_experimental_arch)]
 #![allow(internal_features)]
 // Keys are passed by reference: a copy of an address uses stack.
 #![allow(clippy::needless_borrows_for_generic_args)]
@@ -66,12 +72,14 @@ mod route;
 mod route_cache;
 mod sctp;
 mod segments;
+mod selected;
 mod sendmsg;
 mod shared_port;
 mod shares;
 mod skb;
 mod snat;
 mod sock;
+mod socket_lookup;
 mod socket_peers;
 mod stack;
 mod stream;

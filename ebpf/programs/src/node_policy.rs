@@ -189,7 +189,7 @@ fn track(packet: &mut Packet) {
         return;
     }
     (packet.key, packet.flow_key) = (tuple.reply_key(CtKind::Own), FlowKey::new(tuple, Opener::Pod));
-    if CONNTRACK.get_ptr(&packet.key).is_some() || !policy::accepts_silently(&packet.flow_key, node::HOST) {
+    if CONNTRACK.get_ptr(&packet.key).is_some() || !policy::accepts_silently(packet, node::HOST) {
         own_flows::renew(&packet.key);
     }
 }

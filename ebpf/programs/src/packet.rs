@@ -6,11 +6,24 @@ use skep_abi::sequence::Span;
 use skep_abi::snat::Ports;
 use skep_abi::{Addr, CtEntry, CtKey, DropReason, EdgeKey, FlowKey, KeptFlow, proto};
 
+use crate::selected::SelectedBackend;
+use crate::socket_lookup::Query;
+
 /// The side of a packet that is rewritten.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum End {
     Source,
     Destination,
+}
+
+/// Index of a packet in `SCRATCH`.
+#[derive(Clone, Copy)]
+#[repr(u8)]
+pub(crate) enum Slot {
+    /// The packet itself.
+    Packet = 0,
+    /// The packet that an ICMP error quotes.
+    Quoted = 1,
 }
 
 /// Bits of [`Packet::fragment_flags`].
@@ -85,6 +98,7 @@ pub(crate) struct Packet {
     pub(crate) by_stack: u8,
     /// 1 if network policies have found that its receiver opened the connection.
     pub(crate) is_reply: u8,
+    pub(crate) slot: Slot,
     /// Of a TCP segment: its sequence number and length.
     pub(crate) span: Span,
     /// Room for a key of `CONNTRACK`. This and the following fields are valid only until the function that sets them returns.
@@ -95,6 +109,12 @@ pub(crate) struct Packet {
     pub(crate) ports: Ports,
     /// How many of those that it has tried belong to the same owner.
     pub(crate) own_ports: u32,
+    /// 1 if the port that it tries has an entry, which the new one replaces.
+    pub(crate) replaces: u32,
+    /// The lookup of a socket that has that port.
+    pub(crate) socket: Query,
+    /// The backend for [`crate::dnat::track`].
+    pub(crate) chosen: SelectedBackend,
     /// The connection that [`crate::policy::check`] looks at.
     pub(crate) flow_key: FlowKey,
     /// Its flow.
@@ -180,7 +200,7 @@ impl Packet {
 /// `Result` uninitialized, which the verifier refuses.) Addresses do not fit: they are returned in
 /// [`Packet::new_addr`].
 #[derive(Clone, Copy)]
-pub(crate) struct Packed(u64);
+pub(crate) struct Packed(pub(crate) u64);
 
 impl Packed {
     /// Success.

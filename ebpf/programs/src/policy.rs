@@ -116,7 +116,7 @@ fn check_fragment(packet: &Packet) -> Packed {
 }
 
 /// [`check`] for both IP versions.
-#[inline(never)]
+#[inline(always)]
 fn check_connection(
     ctx: &TcContext,
     packet: &mut Packet,
@@ -124,35 +124,68 @@ fn check_connection(
     sender: Opener,
     may_be_node: u32,
 ) -> Packed {
+    skb::lend(packet);
+    let found = match policy_check(ifindex, sender, may_be_node, Opened::NotAsked) {
+        ASK => {
+            let opened = untracked::opener(ctx, packet, ifindex, sender).map_or(Opened::Unknown, Opened::by);
+            policy_check(ifindex, sender, may_be_node, opened)
+        }
+        found => found,
+    };
+    if found == ALLOWED { Packed::ok(0) } else { Packed::err(DropReason::Policy) }
+}
+
+/// What [`untracked::opener`] has found.
+#[derive(Clone, Copy)]
+#[repr(u32)]
+enum Opened {
+    NotAsked,
+    Unknown,
+    ByPeer,
+    ByPod,
+}
+
+impl Opened {
+    #[inline(always)]
+    fn by(opener: Opener) -> Self {
+        if opener == Opener::Pod { Self::ByPod } else { Self::ByPeer }
+    }
+}
+
+/// The part of [`check_connection`] that needs only maps. Returns [`ALLOWED`], [`DENIED`] or [`ASK`].
+#[unsafe(no_mangle)]
+#[inline(never)]
+fn policy_check(ifindex: u32, sender: Opener, may_be_node: u32, opened: Opened) -> u32 {
+    let Some(packet) = skb::lent() else { return DENIED };
     let tuple = &packet.tuple;
     if packet.is_later_fragment() || !packet.has_ports() && is_exempt(tuple) {
-        return Packed::ok(0);
+        return ALLOWED;
     }
     packet.flow_key = FlowKey::new(tuple, sender);
     if is_kept(packet, sender) != 0 {
-        return Packed::ok(0);
+        return ALLOWED;
     }
     // Read before the rules: if they change in the meantime, the next packet is checked again.
     let (epoch, now) = (epoch(), skb::now());
     let (position, protocol) = (Position::of(&packet.tuple, packet.tcp_flags), packet.tuple.proto);
     let is_known = flows::load(packet);
-    let opener = if is_known != 0 {
-        packet.flow.flow.opener_of(position, sender, protocol, now)
-    } else if position != Position::Later {
-        sender
-    } else if let Some(opener) = untracked::opener(ctx, packet, ifindex, sender) {
-        opener
-    } else {
+    let opener = match opened {
+        _ if is_known != 0 => packet.flow.flow.opener_of(position, sender, protocol, now),
+        _ if position != Position::Later => sender,
+        Opened::NotAsked => return ASK,
         // In doubt, each side sends only what its own rules allow.
-        let is_allowed = passes(packet, ifindex, sender, may_be_node);
-        return if is_allowed { Packed::ok(0) } else { Packed::err(DropReason::Policy) };
+        Opened::Unknown => {
+            return if passes(packet, ifindex, sender, may_be_node) { ALLOWED } else { DENIED };
+        }
+        Opened::ByPeer => Opener::Peer,
+        Opened::ByPod => Opener::Pod,
     };
     packet.is_reply = u8::from(opener != sender);
     if (is_known == 0 || !packet.flow.flow.is_current(opener, epoch))
         && !passes(packet, ifindex, opener, may_be_node)
     {
         // An existing flow stays: it tells whose rules apply to the next packets.
-        return Packed::err(DropReason::Policy);
+        return DENIED;
     }
     let flow = &mut packet.flow.flow;
     if is_known == 0 || flow.opener != opener as u8 {
@@ -161,7 +194,7 @@ fn check_connection(
     flow.epoch = epoch;
     record(&raw mut packet.flow.flow, packet, now);
     flows::store(packet, ifindex, is_known);
-    Packed::ok(0)
+    ALLOWED
 }
 
 #[inline(always)]
@@ -196,26 +229,32 @@ fn record(flow: *mut Flow, packet: &Packet, now: u32) {
 /// Whether the rules of an interface's pod allow a connection that this side opens. Reports it if its reporting policies do not.
 #[inline(always)]
 pub(crate) fn passes(packet: &Packet, ifindex: u32, opener: Opener, may_be_node: u32) -> bool {
-    let ruling = ruling(&packet.flow_key, ifindex, opener, may_be_node);
+    skb::lend(packet);
+    let ruling = policy_ruling(ifindex, opener, may_be_node);
     if ruling == REPORTED {
-        drops::reported(packet, ifindex, opener);
+        drops::reported(ifindex, opener);
     }
     ruling != DENIED
 }
 
-/// Whether the rules with a key neither drop nor report a connection from the peer.
+/// Whether the rules with a key neither drop nor report [`Packet::flow_key`] as a connection from the peer.
 #[inline(always)]
-pub(crate) fn accepts_silently(flow: &FlowKey, key: u32) -> bool {
-    ruling(flow, key, Opener::Peer, 0) == ALLOWED
+pub(crate) fn accepts_silently(packet: &Packet, key: u32) -> bool {
+    skb::lend(packet);
+    policy_ruling(key, Opener::Peer, 0) == ALLOWED
 }
 
-/// Results of [`ruling`].
+/// Results of [`policy_ruling`].
 const DENIED: u32 = 0;
 const ALLOWED: u32 = 1;
 const REPORTED: u32 = 2;
+/// Of [`policy_check`]: the connection has no flow, so the caller has to find who has opened it.
+const ASK: u32 = 3;
 
+#[unsafe(no_mangle)]
 #[inline(never)]
-fn ruling(flow: &FlowKey, ifindex: u32, opener: Opener, may_be_node: u32) -> u32 {
+fn policy_ruling(ifindex: u32, opener: Opener, may_be_node: u32) -> u32 {
+    let Some(Packet { flow_key: flow, .. }) = skb::current() else { return DENIED };
     // SAFETY: as above.
     let policies = unsafe { POD_POLICIES.get(ifindex) };
     let set = policies.map_or(rule_set::CLOSED, |policies| policies.rule_set(opener));

@@ -6,12 +6,12 @@ use aya_ebpf::helpers::bpf_get_prandom_u32;
 use skep_abi::snat::{
     ATTEMPTS, Ports, SCARCE, SPARE_ATTEMPTS, has_port, is_contested, is_hog, is_privileged,
 };
-use skep_abi::{Config, CtKind, DropReason, proto};
+use skep_abi::{Config, CtKey, CtKind, DropReason, proto};
 
 use crate::conntrack::{self, EEXIST};
-use crate::maps::CONNTRACK;
+use crate::maps::{CONNTRACK, config};
 use crate::packet::{Packed, Packet};
-use crate::{balance, encrypted, local_socket, shares};
+use crate::{balance, encrypted, local_socket, shares, skb};
 
 /// Whether SNAT may use a port (network byte order).
 #[inline(always)]
@@ -30,28 +30,40 @@ pub(crate) fn allocate(ctx: *mut c_void, config: &Config, packet: &mut Packet) -
     if packet.key.kind != CtKind::SnatReply as u8 || packet.key.src.is(&packet.entry.addr) {
         ports = ports.without_own();
     }
-    // The verifier does not track values in maps, so it checks each attempt once.
     (packet.ports, packet.own_ports) = (ports, 0);
     if packet.key.kind == CtKind::SnatReply as u8 && encrypted::covers(config, &packet.key.src) {
         packet.ports = Ports::encrypted();
     }
     // SAFETY: the helper has no precondition.
     let random = unsafe { bpf_get_prandom_u32() };
+    skb::lend(packet);
     for attempt in 0..ATTEMPTS + SPARE_ATTEMPTS {
-        let result = try_port(ctx, config, packet, random, attempt);
-        if result.failed() || result.value() != 0 {
-            return result;
+        let found = port_candidate(random, attempt);
+        if found == IN_USE || found == FREE_WITHOUT_SOCKET && packet.socket.finds(ctx) {
+            continue;
+        }
+        let result = port_take();
+        if result != 0 {
+            return Packed(result);
         }
     }
     shares::lacked_port(conntrack::account(packet.entry.owner));
     Packed::err(DropReason::NoPort)
 }
 
-/// One attempt of [`allocate`]; returns 0 if its port is in use.
+/// Results of [`port_candidate`].
+const IN_USE: u32 = 0;
+const FREE: u32 = 1;
+/// It is free unless [`Packet::socket`] finds a socket.
+const FREE_WITHOUT_SOCKET: u32 = 2;
+
+/// Sets the port of an attempt in [`Packet::key`], and finds what the maps say about it.
+#[unsafe(no_mangle)]
 #[inline(never)]
-fn try_port(ctx: *mut c_void, config: &Config, packet: &mut Packet, random: u32, attempt: u32) -> Packed {
+fn port_candidate(random: u32, attempt: u32) -> u32 {
+    let (Some(config), Some(packet)) = (config(), skb::lent()) else { return IN_USE };
     if attempt >= ATTEMPTS && is_hog(packet.own_ports) {
-        return Packed::ok(0);
+        return IN_USE;
     }
     let (port, key, reply) = (packet.ports.candidate(random, attempt), &mut packet.key, &packet.entry);
     key.dport = port.to_be();
@@ -61,6 +73,7 @@ fn try_port(ctx: *mut c_void, config: &Config, packet: &mut Packet, random: u32,
     let is_snat = key.kind == CtKind::SnatReply as u8;
     // SAFETY: a concurrent write can only renew the time of the element, which then is alive.
     let other = unsafe { CONNTRACK.get(&*key) };
+    packet.replaces = 0;
     if let Some(other) = other {
         let may_displace = attempt >= SCARCE && (other.owner == reply.owner || packet.own_ports == 0);
         // For Services, the forward entry says whether a connection is alive.
@@ -69,48 +82,51 @@ fn try_port(ctx: *mut c_void, config: &Config, packet: &mut Packet, random: u32,
                 || may_displace && other.yields_port(key.proto, reply.last_seen));
         if !is_free {
             packet.own_ports += u32::from(attempt < ATTEMPTS && other.owner == reply.owner);
-            return Packed::ok(0);
+            return IN_USE;
         }
+        packet.replaces = 1;
     }
-    let is_taken = if is_snat {
-        // A port that the client has chosen may be that of a socket on the node.
-        !proto::is_icmp(key.proto)
-            && (port == u16::from_be(reply.port) || is_contested(config, port))
-            && is_of_node(ctx, packet) != 0
+    let namespace = if is_snat {
+        // A port that the client has chosen may be that of a socket or a front end of the node.
+        if proto::is_icmp(key.proto) || port != u16::from_be(reply.port) && !is_contested(config, port) {
+            return FREE;
+        }
+        if balance::service_at(&key.dst, key.dport, key.proto) != 0 {
+            return IN_USE;
+        }
+        local_socket::OWN_NAMESPACE
     } else {
-        key.dport == reply.other_port || is_direct(ctx, packet) != 0
+        if key.dport == reply.other_port || is_direct(key) {
+            return IN_USE;
+        }
+        let Some(namespace) = local_socket::namespace_of(&key.dst) else { return FREE };
+        namespace
     };
-    if is_taken {
-        return Packed::ok(0);
-    }
-    let (key, reply) = (&packet.key, &packet.entry);
-    let inserted = match other {
-        None => conntrack::add(key, reply),
-        Some(_) if conntrack::put(key, reply) != 0 => Ok(()),
-        Some(_) => Err(0),
+    if packet.socket.prepare(key, namespace) { FREE_WITHOUT_SOCKET } else { FREE }
+}
+
+/// Whether the client has a tracked direct connection whose answers have these addresses and ports.
+#[inline(always)]
+fn is_direct(key: &mut CtKey) -> bool {
+    let kind = core::mem::replace(&mut key.kind, CtKind::Direct as u8);
+    let has_entry = CONNTRACK.get_ptr(&*key).is_some();
+    key.kind = kind;
+    has_entry
+}
+
+/// Inserts the entry for the last candidate. Returns the [`Packed`] port, or 0 if another CPU has taken it first.
+#[unsafe(no_mangle)]
+#[inline(never)]
+fn port_take() -> u64 {
+    let Some(Packet { key, entry: reply, replaces, .. }) = skb::current() else { return 0 };
+    let inserted = match replaces {
+        0 => conntrack::add(key, reply),
+        _ if conntrack::put(key, reply) != 0 => Ok(()),
+        _ => Err(0),
     };
     match inserted {
-        Ok(()) => Packed::ok(u32::from(key.dport)),
-        // Another CPU inserted it first.
-        Err(EEXIST) => Packed::ok(0),
-        Err(_) => Packed::err(DropReason::TableFull),
+        Ok(()) => Packed::ok(u32::from(key.dport)).0,
+        Err(EEXIST) => 0,
+        Err(_) => Packed::err(DropReason::TableFull).0,
     }
-}
-
-/// Returns 1 if a socket or a front end of the node gets the packets with [`Packet::key`], else 0.
-#[inline(never)]
-fn is_of_node(ctx: *mut c_void, packet: &Packet) -> u32 {
-    let key = &packet.key;
-    u32::from(
-        balance::service_at(&key.dst, key.dport, key.proto) != 0 || local_socket::of_node(ctx, key) != 0,
-    )
-}
-
-/// Returns 1 if the client has a direct connection whose answers have [`Packet::key`], else 0.
-#[inline(never)]
-fn is_direct(ctx: *mut c_void, packet: &mut Packet) -> u32 {
-    let kind = core::mem::replace(&mut packet.key.kind, CtKind::Direct as u8);
-    let has_entry = CONNTRACK.get_ptr(&packet.key).is_some();
-    packet.key.kind = kind;
-    u32::from(has_entry || local_socket::of_pod(ctx, &packet.key) != 0)
 }

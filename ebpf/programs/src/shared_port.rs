@@ -6,22 +6,17 @@
 
 use core::ffi::c_void;
 
-use skep_abi::{Backend, CtKey, CtKind, proto};
+use skep_abi::{CtKey, CtKind, proto};
 
 use crate::maps::CONNTRACK;
 use crate::packet::Packet;
 use crate::{balance, conntrack, dnat_entries, local_socket, skb};
 
-/// Whether the client that sent a packet to a Service has a direct connection to this backend from the same port. Sockets in virtual machines and
-/// sandboxes are not found.
+/// Whether the client that sent a packet to a Service has a direct connection to [`Packet::chosen`] from the same port. Sockets in virtual
+/// machines and sandboxes are not found.
 #[inline(never)]
-pub(crate) fn with_direct_connection(
-    ctx: *mut c_void,
-    packet: &mut Packet,
-    backend: &Backend,
-    is_pod: u32,
-) -> u32 {
-    let tuple = &packet.tuple;
+pub(crate) fn with_direct_connection(ctx: *mut c_void, packet: &mut Packet, is_pod: u32) -> u32 {
+    let (tuple, backend) = (&packet.tuple, &packet.chosen.backend);
     packet.key = CtKey::new(CtKind::Direct, backend.addr, tuple.src, backend.port, tuple.sport, tuple.proto);
     let is_tcp = tuple.proto == proto::TCP;
     if is_pod != 0 {

@@ -35,9 +35,16 @@ fn balance(account: &Account) -> (u32, u32) {
     (unsafe { USAGE.get(account) }.map_or(0, |usage| usage.entries(removed)), limit)
 }
 
-/// Returns 1 if an owner may add entries. Otherwise counts the refusal.
+/// Whether an owner may add entries. Otherwise counts the refusal.
+#[inline(always)]
+pub(crate) fn admits(account: Account) -> bool {
+    share_admits(account.0) != 0
+}
+
+#[unsafe(no_mangle)]
 #[inline(never)]
-pub(crate) fn admits(account: Account) -> u32 {
+fn share_admits(account: u32) -> u32 {
+    let account = Account(account);
     let (used, size) = balance(&account.whole());
     if size == 0 || !is_tight(size, used) {
         return 1;
@@ -60,25 +67,29 @@ pub(crate) fn refused(account: Account) {
 }
 
 /// Counts a new entry.
-#[inline(never)]
+#[inline(always)]
 pub(crate) fn added(account: Account) {
-    for account in [account, account.whole()] {
-        if let Some(usage) = usage(&account) {
-            // SAFETY: the pointer is that of an element.
-            unsafe { add(&raw mut (*usage).added, 1) };
-        }
-    }
+    share_count(account.0, 1);
 }
 
 /// Counts a removed entry.
-#[inline(never)]
+#[inline(always)]
 pub(crate) fn deleted(account: Account) {
-    for account in [account, account.whole()] {
+    share_count(account.0, 0);
+}
+
+#[unsafe(no_mangle)]
+#[inline(never)]
+fn share_count(account: u32, is_added: u32) -> u32 {
+    for account in [Account(account), Account(account).whole()] {
         if let Some(usage) = usage(&account) {
             // SAFETY: the pointer is that of an element.
-            unsafe { add(&raw mut (*usage).deleted, 1) };
+            unsafe {
+                add(if is_added != 0 { &raw mut (*usage).added } else { &raw mut (*usage).deleted }, 1)
+            };
         }
     }
+    0
 }
 
 /// Counts a connection for which no port was free.

@@ -11,7 +11,7 @@ use skep_abi::{Addr, Uplink, proto, sctp};
 use crate::family::Family;
 use crate::frame::{Frame, load_header};
 use crate::maps::{self, SCRATCH};
-use crate::packet::{Packet, parsed};
+use crate::packet::{Packet, Slot, parsed};
 
 /// tc verdict: continue with the next program, or the network stack.
 pub(crate) const NEXT: i32 = aya_ebpf::bindings::TC_ACT_UNSPEC;
@@ -106,15 +106,6 @@ pub(crate) fn now() -> u32 {
     (unsafe { aya_ebpf::helpers::bpf_ktime_get_ns() } / 1_000_000_000) as u32
 }
 
-/// Index of a packet in `SCRATCH`.
-#[derive(Clone, Copy)]
-enum Slot {
-    /// The packet itself.
-    Packet = 0,
-    /// The packet that an ICMP error quotes.
-    Quoted = 1,
-}
-
 /// Reads addresses and protocol of the packet whose IP header is at `l3`; `None` for another IP version, and for
 /// packets that are always left alone.
 #[inline(always)]
@@ -131,11 +122,31 @@ pub(crate) fn current() -> Option<&'static Packet> {
     SCRATCH.get(Slot::Packet as u32)
 }
 
+/// Precedes the call of a global function that uses the packet of this run. The compiler would otherwise assume that only the caller's
+/// reference leads to it.
+#[inline(always)]
+pub(crate) fn lend(packet: *const Packet) {
+    // SAFETY: the instruction changes nothing. (Without one, the kernel would refuse the line numbers.)
+    unsafe { core::arch::asm!("{0} = {0}", in(reg) packet, options(nostack)) };
+}
+
+/// The packet that the caller has given to [`lend`], for a global function that changes it.
+#[inline(always)]
+pub(crate) fn lent() -> Option<&'static mut Packet> {
+    in_slot(Slot::Packet)
+}
+
+#[inline(always)]
+pub(crate) fn in_slot(slot: Slot) -> Option<&'static mut Packet> {
+    // SAFETY: the map has one value per CPU, tc programs run with bottom halves disabled, and each slot is read into once per run. A
+    // caller that lends its packet does not use it during the call.
+    SCRATCH.get_ptr_mut(slot as u32).map(|packet| unsafe { &mut *packet })
+}
+
 #[inline(always)]
 fn read<F: Family>(ctx: &impl Frame, l3: u32, slot: Slot) -> Option<&'static mut Packet> {
-    // SAFETY: the map has one value per CPU, tc programs run with bottom halves disabled, and each index is used
-    // once per run.
-    let packet = unsafe { &mut *SCRATCH.get_ptr_mut(slot as u32)? };
+    let packet = in_slot(slot)?;
+    packet.slot = slot;
     packet.reset(l3);
     F::read_addresses(ctx, packet).then_some(packet)
 }
@@ -154,6 +165,8 @@ fn load_at_l4<F: Family, T: Copy>(ctx: &impl Frame, packet: &Packet, offset: u32
 pub(crate) fn transport<F: Family>(ctx: &impl Frame, packet: &mut Packet) -> bool {
     if packet.parsed == parsed::ADDRESSES {
         packet.parsed = if read_transport::<F>(ctx, packet) { parsed::ALL } else { parsed::MALFORMED };
+        // The fields are read again from the map, where the verifier does not track them, so that its paths through the parser join here.
+        lend(packet);
     }
     packet.parsed == parsed::ALL
 }

@@ -12,7 +12,8 @@ use skep_abi::service::Origin;
 use skep_abi::socket::frontend_flags;
 use skep_abi::{Addr, AffinityKey, Frontend, SocketPeer, proto};
 
-use crate::balance::{self, SelectedBackend, Selection};
+use crate::balance::{self, Selection};
+use crate::selected::SelectedBackend;
 use crate::{drops, edge, maps, own_flows, record, remote, socket_peers};
 
 /// Hook result: the call continues.

@@ -75,10 +75,9 @@ pub(crate) fn store(cookie: u64, new: &SocketPeer) {
     if let Some(peer) = find(cookie, |peer| replaces(new, peer)) {
         return replace(peer, new);
     }
-    // The shares are outside of the loops, because verifiers check a call again in each round.
     let account = Account::of(Shared::Sockets, new.owner);
     if new.frontend.flags & UDP == 0 || get(&SocketKey { cookie, index: SocketKey::PEERS - 1 }).is_none() {
-        if shares::admits(account) == 0 {
+        if !shares::admits(account) {
             return;
         }
         // Another thread may take the first free index at any time.

@@ -422,13 +422,15 @@ pub(crate) fn monotonic() -> io::Result<std::time::Duration> {
     Ok(std::time::Duration::new(time.tv_sec as u64, time.tv_nsec as u32))
 }
 
-/// Loads a program and unloads it at once; returns the verifier's statistics.
+/// Loads a program and unloads it at once; returns the verifier's statistics. `btf` is the ID of its types, by which the verifier knows
+/// global functions.
 #[cfg(feature = "trial")]
 pub(crate) fn prog_load(
     kind: u32,
     attach_type: u32,
     name: &std::ffi::CStr,
-    instructions: &[aya_obj::generated::bpf_insn],
+    function: &aya_obj::Function,
+    btf: u32,
 ) -> io::Result<String> {
     /// Only statistics (`BPF_LOG_STATS`).
     const STATS: u32 = 4;
@@ -446,7 +448,14 @@ pub(crate) fn prog_load(
         name: [u8; 16],
         ifindex: u32,
         attach_type: u32,
+        btf: RawFd,
+        function_size: u32,
+        functions: u64,
+        function_count: u32,
+        line_size: u32,
     }
+    let btf = owned(bpf(bpf_cmd::BPF_BTF_GET_FD_BY_ID, &mut [btf, 0, 0])?);
+    let (instructions, functions) = (&function.instructions, &function.func_info.func_info);
     let mut log = vec![0_u8; 64 * 1024];
     let mut short = [0_u8; 16];
     let named = name.to_bytes();
@@ -465,6 +474,11 @@ pub(crate) fn prog_load(
         name: short,
         ifindex: 0,
         attach_type,
+        btf: btf.as_raw_fd(),
+        function_size: function.func_info_rec_size as u32,
+        functions: functions.as_ptr() as u64,
+        function_count: functions.len() as u32,
+        line_size: 0,
     };
     drop(owned(bpf(bpf_cmd::BPF_PROG_LOAD, &mut attr)?));
     let end = log.iter().position(|b| *b == 0).unwrap_or(log.len());

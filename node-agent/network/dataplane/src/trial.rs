@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 use aya::maps::Map;
 use aya::programs::{CgroupAttachMode, Program, SchedClassifier, TcAttachType, tc};
 use aya::{Ebpf, EbpfLoader};
-use aya_obj::Object;
-use aya_obj::generated::{bpf_attach_type, bpf_insn, bpf_prog_type};
+use aya_obj::generated::{bpf_attach_type, bpf_prog_type};
+use aya_obj::{Function, Object};
 
 use crate::error::{Error, Result};
 use crate::load;
@@ -202,12 +202,6 @@ fn verify(ebpf: &Ebpf, bytes: &[u8], hook: &Hook) -> Result<Verified> {
         }
         AttachPoint::Xdp => (bpf_prog_type::BPF_PROG_TYPE_XDP, bpf_attach_type::BPF_XDP as u32, "uplink"),
     };
-    let instructions = instructions(ebpf, bytes, hook)?;
-    let name = CString::new(hook.program).map_err(|e| refused(hook, e.to_string()))?;
-    let started = Instant::now();
-    let log = sys::prog_load(kind as u32, attach_type, &name, &instructions)
-        .map_err(|e| refused(hook, e.to_string()))?;
-    let load_time = started.elapsed();
     let info = match ebpf.program(hook.program) {
         Some(Program::CgroupSockAddr(p)) => p.info(),
         Some(Program::CgroupSock(p)) => p.info(),
@@ -218,6 +212,14 @@ fn verify(ebpf: &Ebpf, bytes: &[u8], hook: &Hook) -> Result<Verified> {
         _ => return Err(refused(hook, "it is not loaded".to_owned())),
     }
     .map_err(|e| refused(hook, e.to_string()))?;
+    // The loader continues without it, and the verifier then walks global functions again for each call.
+    let btf = info.btf_id().ok_or_else(|| refused(hook, "the kernel refuses the object's BTF".to_owned()))?;
+    let function = function(ebpf, bytes, hook)?;
+    let name = CString::new(hook.program).map_err(|e| refused(hook, e.to_string()))?;
+    let started = Instant::now();
+    let log = sys::prog_load(kind as u32, attach_type, &name, &function, btf)
+        .map_err(|e| refused(hook, e.to_string()))?;
+    let load_time = started.elapsed();
     let (processed, stack) = statistics(&log);
     Ok(Verified {
         name: hook.program.to_owned(),
@@ -231,7 +233,7 @@ fn verify(ebpf: &Ebpf, bytes: &[u8], hook: &Hook) -> Result<Verified> {
 }
 
 /// The program's instructions, with references to the maps of the loaded object.
-fn instructions(ebpf: &Ebpf, bytes: &[u8], hook: &Hook) -> Result<Vec<bpf_insn>> {
+fn function(ebpf: &Ebpf, bytes: &[u8], hook: &Hook) -> Result<Function> {
     let bad = |reason: String| refused(hook, reason);
     let mut object = Object::parse(bytes).map_err(|e| bad(e.to_string()))?;
     let fds: Vec<(String, i32)> =
@@ -252,7 +254,7 @@ fn instructions(ebpf: &Ebpf, bytes: &[u8], hook: &Hook) -> Result<Vec<bpf_insn>>
     object.relocate_calls(&text).map_err(|e| bad(e.to_string()))?;
     let key = object.programs.get(hook.program).map(aya_obj::Program::function_key);
     let function = key.and_then(|key| object.functions.get(&key));
-    function.map(|f| f.instructions.clone()).ok_or_else(|| bad("it is not in the object".to_owned()))
+    function.cloned().ok_or_else(|| bad("it is not in the object".to_owned()))
 }
 
 fn map_fd(map: &Map) -> Option<i32> {
