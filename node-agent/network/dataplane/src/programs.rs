@@ -13,7 +13,7 @@ use crate::error::{Error, Result};
 use crate::map_sizes::lru_maps;
 use crate::pins::{AttachPoint, Hook};
 
-/// Threads that load programs. The verifier needs up to 70 MiB for each.
+/// Threads that load programs. For each, the verifier can need tens of MiB.
 const THREADS: usize = 4;
 
 fn refused(hook: &Hook, reason: impl Into<String>) -> Error {
